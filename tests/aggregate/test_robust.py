@@ -95,9 +95,9 @@ def test_two_liars_among_nine_do_not_get_far(rule: str, far: float) -> None:
 
 
 def test_too_few_to_tell_liars() -> None:
-    with pytest.raises(ValueError, match="4 rows are too few to trim"):
+    with pytest.raises(ValueError, match="needs at least 5 updates, but got 4"):
         trimmed_mean(drawn(0, 4), 2)
-    with pytest.raises(ValueError, match="krum needs 7"):
+    with pytest.raises(ValueError, match="Krum with f=2 needs at least 7 updates"):
         krum(drawn(0, 6), 2)
 
 

@@ -63,7 +63,7 @@ def test_torchrun_s_own_processes_are_its_own_within_a_step_of_srun() -> None:
     [
         (TASK | {"SLURM_PROCID": "1", "SLURM_LOCALID": "0"}, "--distribution=block"),
         ({"PMI_RANK": "1", "PMI_SIZE": "4"}, "process 1 of 4, .* MASTER_ADDR=HOST"),
-        ({"PMIX_RANK": "1"}, "number is unknown. Launch with torchrun"),
+        ({"PMIX_RANK": "1"}, "does not say how many. Launch with torchrun"),
     ],
 )
 def test_who_cannot_find_the_others_is_refused(variables: dict[str, str], words: str) -> None:

@@ -74,8 +74,8 @@ def test_an_environment_half_set_names_what_is_missing(name: str, monkeypatch: p
     ("wrong", "words"),
     [
         ({"RANK": "x"}, "RANK='x'"),
-        ({"RANK": "4"}, "rank 4 of 4"),
-        ({"LOCAL_WORLD_SIZE": "5"}, "1 of 5"),
+        ({"RANK": "4"}, "RANK=4 must be less than WORLD_SIZE=4"),
+        ({"LOCAL_WORLD_SIZE": "5"}, "LOCAL_WORLD_SIZE=5 must be at most WORLD_SIZE=4"),
         ({"MASTER_PORT": "-1"}, "MASTER_PORT='-1'"),
     ],
 )
@@ -138,7 +138,7 @@ def test_several_hosts_with_several_workers_share_memory_by_default(
 def test_links_within_one_launcher_are_refused(link: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for key, value in WHOLE.items():
         monkeypatch.setenv(key, value)
-    with pytest.raises(Incompatible, match=rf"Link '{link}'.*--link gloo"):
+    with pytest.raises(Incompatible, match=rf"--link {link} is not supported.*--link gloo"):
         pick_cluster("torchrun").check(link)
 
 
@@ -488,5 +488,5 @@ def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -
     script.write_text(SLOW_OF_SPEECH)
     code, _, err = finished(torchrun(str(script), "run", "digits-mlp", "--link", "shm", cwd=tmp_path))
     assert code != 0
-    assert "\nerror: Link 'shm' is not supported for the processes that torchrun started" in err
+    assert "\nerror: --link shm is not supported for the processes that torchrun started" in err
     assert "During handling" not in err, err

@@ -83,7 +83,7 @@ def test_a_follower_fails_when_the_leader_is_lost(pipes: tuple[Pipe, Pipe]) -> N
     theirs.close()
     fork_server, idle = socket.socketpair()
     follower = session(Follower, 1, _leader=ours, _pipe=Pipe(fork_server), _early=[])
-    with fork_server, idle, pytest.raises(MemberFailed, match="Rank 0's process, which drives the run, is gone"):
+    with fork_server, idle, pytest.raises(MemberFailed, match="lost its connection to rank 0, which coordinates"):
         follower.follow({}, lambda: False)
 
 

@@ -261,7 +261,7 @@ def test_topk_does_not_trust_what_it_is_given(payload: bytes) -> None:
             TopK(0.01).add_to(out, mutated, KEYS)
         mutated[20] -= 1
         mutated[-2:] = 255  # an offset beyond the end
-        with pytest.raises(ValueError, match="topk: an entry at"):
+        with pytest.raises(ValueError, match="topk payload contains the index"):
             TopK(0.01).add_to(out, mutated, KEYS)
 
 
@@ -539,22 +539,22 @@ def test_what_is_told_without_torch_is_so(spec: str) -> None:
     ("text", "says"),
     [
         ("topk", "is missing its ratio. Use topk:RATIO"),
-        ("topk:2", "ratio '2' is invalid. Use a number above 0 and at most 1"),
-        ("topk:x", "ratio 'x' is invalid"),
-        ("topk:0.1:3", "values '3' is invalid. Use fp16 or full"),
+        ("topk:2", "ratio='2' is invalid. Use a number above 0 and at most 1"),
+        ("topk:x", "ratio='x' is invalid"),
+        ("topk:0.1:3", "values='3' is invalid. Use fp16 or full"),
         ("topk:0.1:full:3", "too many arguments"),
-        ("powersgd:0", "rank '0' is invalid"),
-        ("powersgd:1.5", "rank '1.5' is invalid"),
-        ("powersgd:4:2", "warmup '2' is invalid. Use a number from 0 to 1"),
-        ("powersgd:1e9", "rank '1e9' is invalid. Use an integer of 1 or more."),
-        ("qsgd:200", "levels '200' is invalid. Use an integer from 1 to 127."),
-        ("qsgd:7.0", "levels '7.0' is invalid"),
-        ("qsgd:1_0", "levels '1_0' is invalid"),
-        ("qsgd:\u0667", "levels '\u0667' is invalid"),
-        ("topk: 0.01", "ratio ' 0.01' is invalid"),
-        ("topk:0.01 ", "ratio '0.01 ' is invalid"),
+        ("powersgd:0", "rank='0' is invalid"),
+        ("powersgd:1.5", "rank='1.5' is invalid"),
+        ("powersgd:4:2", "warmup='2' is invalid. Use a number from 0 to 1"),
+        ("powersgd:1e9", "rank='1e9' is invalid. Use an integer of 1 or more."),
+        ("qsgd:200", "levels='200' is invalid. Use an integer from 1 to 127."),
+        ("qsgd:7.0", "levels='7.0' is invalid"),
+        ("qsgd:1_0", "levels='1_0' is invalid"),
+        ("qsgd:\u0667", "levels='\u0667' is invalid"),
+        ("topk: 0.01", "ratio=' 0.01' is invalid"),
+        ("topk:0.01 ", "ratio='0.01 ' is invalid"),
         ("topk:0.01\n", "is invalid"),
-        ("topk:0.0_1", "ratio '0.0_1' is invalid"),
+        ("topk:0.0_1", "ratio='0.0_1' is invalid"),
         (" topk:0.01", "Unknown codec ' topk'"),
         ("TOPK:0.01", "Unknown codec 'TOPK'. Did you mean 'topk'?"),
         ("none:1", "compress='none:1' has too many arguments. Use none."),
@@ -562,7 +562,7 @@ def test_what_is_told_without_torch_is_so(spec: str) -> None:
         ("NONE", "Unknown codec 'NONE'. Did you mean 'none'? Choose from: none, auto, bf16"),
         ("", "topk:RATIO[:VALUES]"),
         ("int8:5", "too many arguments. Use int8."),
-        ("topk:nan", "ratio 'nan' is invalid"),
+        ("topk:nan", "ratio='nan' is invalid"),
     ],
 )
 def test_wrong_arguments_are_refused(text: str, says: str) -> None:

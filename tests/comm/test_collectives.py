@@ -200,7 +200,7 @@ def test_bad_arguments_are_refused_before_anything_is_sent() -> None:
         link.all_reduce([torch.ones(1)], "mean")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="root=2"):
         link.broadcast([torch.ones(1)], 2)
-    with pytest.raises(ValueError, match="rank 1 of 2"):
+    with pytest.raises(ValueError, match="Rank 1 of 2"):
         RingLink(endpoints[0], 1, 2)
     assert (link.traffic.messages, link.traffic.bytes_sent) == (0, 0)
 

@@ -235,7 +235,7 @@ def test_a_full_queue_is_a_deadline(three: list[Endpoint], monkeypatch: pytest.M
         for k in range(100):
             three[0].isend(1, k, b"", [payload])
 
-    with pytest.raises(DeadlineExceeded, match="has not received 4 queued frames"):
+    with pytest.raises(DeadlineExceeded, match=r"send queue is full \(4 messages\)"):
         flood()
 
 
@@ -458,23 +458,23 @@ def data(
 @pytest.mark.parametrize(
     ("sent", "ends", "why"),
     [
-        (b"x" * HEADER_BYTES, False, "it sent invalid data: Not a Weft frame"),
+        (b"x" * HEADER_BYTES, False, "it sent invalid data: The received data is not a Weft message"),
         (
             data(version=framing.VERSION + 1),
             False,
-            f"wire version {framing.VERSION + 1}, but this process uses {framing.VERSION}",
+            f"protocol version {framing.VERSION + 1}, but this process uses {framing.VERSION}",
         ),
-        (data(payload=2**60), False, "A frame of 0 [+] 1152921504606846976 bytes .* exceeds"),
-        (data(payload=framing.MAX_PAYLOAD), True, "connection closed within a frame|Cannot allocate the"),
-        (data(meta=2**31), False, "A frame of 2147483648 [+] 0 bytes .* exceeds"),
+        (data(payload=2**60), False, "1152921504606846976 bytes of payload, which exceeds"),
+        (data(payload=framing.MAX_PAYLOAD), True, "connection closed in the middle of a message|Cannot allocate the"),
+        (data(meta=2**31), False, "2147483648 bytes of metadata, which exceeds"),
         (
             data(incarnation=7),
             False,
             "from process 1, incarnation 7, arrived on the connection of process 1, incarnation 0",
         ),
         (data(sender=2), False, "from process 2, incarnation 0, arrived on the connection of process 1, incarnation 0"),
-        (data(payload=1000) + b"x" * 999, True, "connection closed within a frame"),
-        (data()[:-1], True, "connection closed within a frame"),
+        (data(payload=1000) + b"x" * 999, True, "connection closed in the middle of a message"),
+        (data()[:-1], True, "connection closed in the middle of a message"),
         (
             framing.encode_head(Head(Kind.GOODBYE, 1, 0, 0, b"\xc1", 0)),
             False,

@@ -123,8 +123,8 @@ def header(magic: bytes = b"WEFT", version: int = 1, kind: int = 2, meta: int = 
         (header(magic=b"HTTP"), "HTTP"),
         (header(version=9), "version 9"),
         (header(kind=77), "frame kind 77"),
-        (header(meta=framing.MAX_META + 1), "exceeds the limits"),
-        (header(payload=framing.MAX_PAYLOAD + 1), "exceeds the limits"),
+        (header(meta=framing.MAX_META + 1), "of metadata, which exceeds the limit"),
+        (header(payload=framing.MAX_PAYLOAD + 1), "of payload, which exceeds the limit"),
     ],
 )
 def test_errors_say_what_came(data: bytes, says: str) -> None:

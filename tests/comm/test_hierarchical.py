@@ -111,5 +111,5 @@ def test_roots_that_differ_are_seen_within_a_host_and_between_hosts() -> None:
 
 def test_who_has_no_socket_cannot_be_paced() -> None:
     link = HierarchicalLink(SoloLink(), None, [(0, 1)], 1)
-    with pytest.raises(Incompatible, match="Limit the host's leader, rank 0"):
+    with pytest.raises(Incompatible, match="Limit rank 0 instead"):
         link.pace(1e6)

@@ -139,7 +139,7 @@ def test_what_it_cannot_do_is_said() -> None:
     def each(link: Link) -> str:
         with pytest.raises(Incompatible, match="sum, avg, max or min"):
             dist.all_reduce(torch.ones(2), dist.ReduceOp.PRODUCT)
-        with pytest.raises(CommError, match="no link of their own"):
+        with pytest.raises(CommError, match="did not declare that group"):
             dist.new_group([0, 1])
         with pytest.raises(CommError, match="default process group"), process_groups(SoloLink()):
             pass

@@ -451,7 +451,7 @@ def test_a_rank_that_closed_its_link_and_lives_is_named(pipe: tuple[int, int]) -
         if link.rank == 1:
             link.close()
             os.read(ear, 1)
-        with pytest.raises(CommError, match="closed") as caught:
+        with pytest.raises(CommError, match="closed" if link.rank == 1 else "Rank 1 died or disconnected") as caught:
             link.barrier()
         if link.rank == 0:
             assert caught.type is PeerLost
@@ -484,19 +484,21 @@ def test_a_refused_call_costs_nothing(call: Callable[[Link], Any], message: str)
 
 
 def test_what_cannot_be_mapped_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    for world, nbytes in ((0, 10), (2, -1)):
-        with pytest.raises(ConfigError, match="world >= 1"):
+    for world, nbytes, words in ((0, 10, "world >= 1"), (2, -1, "nbytes_per_rank >= 0")):
+        with pytest.raises(ConfigError, match=words):
             Region.create(world, nbytes)
     for nbytes in (1 << 60, 1 << 70):
         with pytest.raises(ConfigError, match=r"Cannot map .* --link tcp"):
             Region.create(2, nbytes)
     monkeypatch.setattr("weft.comm.shm.region.memory_left", lambda: 10_000_000)
     Region.create(2, 1_000_000).close()
-    with pytest.raises(ConfigError, match=r"Cannot map .* for 2 ranks \(10,000,000 bytes are left\).* --link tcp"):
+    with pytest.raises(
+        ConfigError, match=r"Cannot map .* for 2 ranks \(only 10,000,000 bytes are available\).* --link tcp"
+    ):
         Region.create(2, 5_000_000)
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     assert "aarch64" in str(supported())
-    with pytest.raises(ConfigError, match="store order of x86-64, but this is aarch64"):
+    with pytest.raises(ConfigError, match="memory ordering guarantees of x86-64, but this is aarch64"):
         Region.create(2, 10)
     monkeypatch.setattr(sys, "platform", "darwin")
     assert "darwin" in str(supported())

@@ -77,11 +77,11 @@ def test_an_unknown_fault_is_refused() -> None:
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: slow(rank=0, factor=0.5), "factor=0.5 is invalid for the fault slow. Use 1"),
+        (lambda: slow(rank=0, factor=0.5), "factor=0.5 is invalid for the 'slow' fault. Use 1"),
         (lambda: slow(rank=0, factor=float("inf")), "factor=inf"),
         (
             lambda: slow_loading(rank=0, seconds=-1),
-            "seconds=-1 is invalid for the fault slow_loading. Use a number of 0 or more",
+            "seconds=-1 is invalid for the 'slow_loading' fault. Use a finite number of 0 or more",
         ),
         (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0 is invalid for a throttle fault. Use an integer"),
     ],

@@ -69,11 +69,19 @@ class Combine:
         for name, rules in (("f", ("trimmed", "krum", *by_number)), ("chosen", ("krum",)), ("radius", ("clip",))):
             value, default = getattr(self, name), type(self).__dataclass_fields__[name].default
             if self.rule not in rules and value != default:
-                raise Incompatible(f"combine.{name}={value} applies only to {' and '.join(rules)}, not to {self.rule}.")
+                users = f"rule {rules[0]}" if len(rules) == 1 else f"rules {', '.join(rules[:-1])} and {rules[-1]}"
+                raise Incompatible(
+                    f"combine.{name}={value} applies only to the {users}, but the rule is {self.rule}. Remove the "
+                    "option, or choose another rule."
+                )
         if self.f < (self.nearest or self.rule in ("trimmed", "krum")):
-            raise ConfigError(f"combine.f={self.f} is invalid. Use an integer of 1 or more.")
-        if self.chosen < 1 or not (self.radius > 0 and math.isfinite(self.radius)):
-            raise ConfigError(f"combine.chosen={self.chosen}, radius={self.radius} is invalid. Use positive numbers.")
+            raise ConfigError(
+                f"combine.f={self.f} is invalid. Set it to the number of Byzantine updates to tolerate (1 or more)."
+            )
+        if self.chosen < 1:
+            raise ConfigError(f"combine.chosen={self.chosen} is invalid. Use an integer of 1 or more.")
+        if not (self.radius > 0 and math.isfinite(self.radius)):
+            raise ConfigError(f"combine.radius={self.radius} is invalid. Use a finite number above 0.")
 
     @property
     def robust(self) -> bool:

@@ -28,7 +28,9 @@ def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
         liars: Number of Byzantine updates to tolerate. This many values are dropped at each end.
     """
     if len(rows) <= 2 * liars:
-        raise ValueError(f"{len(rows)} rows are too few to trim the {liars} largest and {liars} smallest values.")
+        raise ValueError(
+            f"The trimmed mean with f={liars} needs at least {2 * liars + 1} updates, but got {len(rows)}."
+        )
     return rows.sort(0).values[liars : len(rows) - liars].mean(0)
 
 
@@ -44,7 +46,7 @@ def krum(rows: Tensor, liars: int, chosen: int = 1) -> Tensor:
     """
     near = len(rows) - liars - 2
     if len(rows) < 2 * liars + 3:
-        raise ValueError(f"{len(rows)} rows are too few for {liars} Byzantine updates: krum needs {2 * liars + 3}.")
+        raise ValueError(f"Krum with f={liars} needs at least {2 * liars + 3} updates, but got {len(rows)}.")
     between = distances(rows, rows).square().sort(1).values  # column 0 is each row's distance to itself
     best = between[:, 1 : near + 1].sum(1).argsort(stable=True)[:chosen]
     return rows[best.sort().values].mean(0)

@@ -24,8 +24,8 @@ class LaunchCommand(TyperCommand):
             flag = getattr(error, "option_name", "")
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
                 raise Incompatible(
-                    f"{flag} applies only to tasks started with `weft run`. A script controls this itself. Put the "
-                    "script's own options after its name."
+                    f"{flag} applies only to tasks started with `weft run`, because a script has its own training "
+                    f"loop. If {flag} is an option of your script, put it after the script's name."
                 ) from None
             raise
 

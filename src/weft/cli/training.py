@@ -90,7 +90,7 @@ def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path
 
     if run_dir is not None:
         raise ConfigError(
-            f"run_dir={str(run_dir)!r} is not supported, because explain writes no files. Remove --run-dir."
+            f"run_dir={str(run_dir)!r} is not supported, because `weft explain` writes no files. Remove --run-dir."
         )
     terminal.brief = False
     plan = driver.explain(config, session, terminal)

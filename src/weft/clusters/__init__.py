@@ -39,8 +39,8 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
         return InProcess()
     if cluster == SCRIPT:
         raise ConfigError(
-            "This run was created by a script, so the script must resume it with run.load(). Start it again with "
-            "`weft launch --run-dir RUN SCRIPT`."
+            "This run was created by a script, so only that script can resume it, by calling run.load(). Start the "
+            "script again with `weft launch --run-dir RUN SCRIPT`."
         )
     raise UnknownName.of("cluster", cluster, CLUSTERS)
 

@@ -330,7 +330,7 @@ class WorkerCall:
                     self.on_output(event)
                 elif isinstance(event, StopRequested):
                     raise Interrupted(
-                        f"Stopped by a signal to rank {event.rank} before training began. Nothing was lost."
+                        f"Rank {event.rank} received a stop signal before training began. No progress was lost."
                     )
                 elif isinstance(event, Exited):
                     return event

@@ -300,8 +300,8 @@ class InProcess(Cluster):
     def check(self, transport: str) -> None:
         if transport not in TRANSPORTS:
             raise Incompatible(
-                f"Link {transport!r} connects processes, but the cluster 'inprocess' runs threads. Use --link inproc "
-                "or --cluster local."
+                f"--link {transport} connects separate processes, but --cluster inprocess runs the workers as "
+                "threads. Use --link inproc or --cluster local."
             )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:

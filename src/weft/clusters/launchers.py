@@ -48,8 +48,8 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
         return _of_srun(environ)
     if _number(environ, "PMIX_RANK"):
         raise ConfigError(
-            f"PMIX_RANK indicates that this is process {environ['PMIX_RANK']} of several, but their number is "
-            f"unknown. Launch with torchrun, srun or mpirun. {ALONE}"
+            f"PMIX_RANK={environ['PMIX_RANK']} indicates that a launcher started several processes, but the "
+            f"environment does not say how many. Launch with torchrun, srun or mpirun. {ALONE}"
         )
     return {}
 
@@ -63,9 +63,9 @@ def _of_mpi(
         return _variables(environ, "mpirun", job, rank, [size], 0, "127.0.0.1")
     if not local_size or size % local_size or rank % local_size != local_rank or "MASTER_ADDR" not in environ:
         raise ConfigError(
-            f"An MPI launcher started this as process {rank} of {size}, but Weft cannot determine the host layout. "
-            "Start the same number of consecutive ranks on each host and pass the first host's address (mpirun "
-            f"--map-by ppr:N:node -x MASTER_ADDR=HOST), or launch with torchrun. {ALONE}"
+            f"An MPI launcher started process {rank} of {size}, but Weft cannot determine which hosts the other "
+            "processes run on. Start the same number of consecutive ranks on each host and pass the first host's "
+            f"address (mpirun --map-by ppr:N:node -x MASTER_ADDR=HOST), or launch with torchrun. {ALONE}"
         )
     hosts = [local_size] * (size // local_size)
     return _variables(environ, "mpirun", job, rank, hosts, rank // local_size, environ["MASTER_ADDR"])
@@ -88,8 +88,8 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
     local_rank = _number(environ, "SLURM_LOCALID", rank)
     if node >= len(hosts) or sum(hosts[:node]) + local_rank != rank:
         raise ConfigError(
-            f"srun started process {rank} of {size} as local rank {local_rank} on host {node}, but Weft needs "
-            f"consecutive ranks on each host. Launch with srun --distribution=block. {ALONE}"
+            f"Weft needs consecutive ranks on each host, but srun placed rank {rank} on host {node} as local rank "
+            f"{local_rank}. Launch with srun --distribution=block. {ALONE}"
         )
     job = f"{batch_job(environ)}.{environ.get('SLURM_STEP_ID', '0')}"
     names = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")

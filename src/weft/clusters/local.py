@@ -31,14 +31,22 @@ class Local(Cluster):
 
     def check(self, transport: str) -> None:
         if transport == "inproc":
-            raise Incompatible("Link 'inproc' connects threads, not processes. Use --cluster inprocess or --link shm.")
+            raise Incompatible(
+                "--link inproc connects threads, but --cluster local runs the workers as separate processes. Use "
+                "--cluster inprocess or --link shm."
+            )
         if transport == HIERARCHICAL:
-            raise Incompatible("Link 'hierarchical' connects several hosts, but there is only one. Use --link shm.")
+            raise Incompatible(
+                "--link hierarchical connects several hosts, but --cluster local runs all workers on this host. Use "
+                "--link shm."
+            )
         if transport == "shm":
             from weft.comm.shm import supported
 
             if why := supported():
-                raise Incompatible(f"Link 'shm' is not supported on this machine ({why}). Use --link tcp.")
+                raise Incompatible(
+                    f"--link shm (shared memory) is not supported on this machine: {why}. Use --link tcp."
+                )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         from weft.comm.shm import supported

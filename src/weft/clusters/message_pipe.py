@@ -53,7 +53,7 @@ class Pipe:
         while len(self._buffer) >= 4:
             (length,) = _LENGTH.unpack_from(self._buffer)
             if length > self.limit:
-                raise Closed(f"a message of {length} bytes exceeds the size limit")
+                raise Closed(f"the peer sent a message of {length} bytes, but the limit is {self.limit}")
             if len(self._buffer) < 4 + length:
                 break
             try:

@@ -52,8 +52,8 @@ def outward_address() -> str:
         (name,) = have
     if name is None:
         raise ConfigError(
-            "The master address resolves to loopback on this host, so other hosts cannot reach it. Choose an "
-            f"interface with GLOO_SOCKET_IFNAME ({', '.join(sorted(have)) or 'only lo is available'})."
+            "The master address resolves to a loopback address on this host, which other hosts cannot reach. Choose "
+            f"a network interface by setting GLOO_SOCKET_IFNAME ({', '.join(sorted(have)) or 'only lo is available'})."
         )
     return have[name]
 

@@ -92,8 +92,8 @@ class TorchrunEnv:
         """Parse torchrun's variables. Raise ConfigError if they are missing or inconsistent."""
         if MARK not in environ:
             raise ConfigError(
-                f"The cluster 'torchrun' requires torchrun, but {MARK} is not set. Launch with `torchrun "
-                "--nproc-per-node 2 -m weft run TASK`, or use --cluster local."
+                f"--cluster torchrun was requested, but torchrun did not start this process ({MARK} is not set). "
+                "Launch with `torchrun --nproc-per-node 2 -m weft run TASK`, or use --cluster local."
             )
         if missing := [name for name in NEEDED if not environ.get(name)]:
             raise ConfigError(
@@ -105,15 +105,21 @@ class TorchrunEnv:
         for name in NUMBERS:
             if not environ[name].isdecimal():
                 raise ConfigError(
-                    f"The environment variable {name}={environ[name]!r} is not a number. Launch with torchrun."
+                    f"The environment variable {name}={environ[name]!r} must be a non-negative integer. Let torchrun "
+                    "set it."
                 )
             numbers[name] = int(environ[name])
         rank, world, local_rank, local_world, port, restart = numbers.values()
-        if not (rank < world and local_rank < local_world <= world):
-            raise ConfigError(
-                f"Inconsistent torchrun environment: rank {rank} of {world}, local rank {local_rank} of "
-                f"{local_world}. Launch with torchrun."
-            )
+        for name, value, limit_name, limit, fits in (
+            ("RANK", rank, "less than WORLD_SIZE", world, rank < world),
+            ("LOCAL_RANK", local_rank, "less than LOCAL_WORLD_SIZE", local_world, local_rank < local_world),
+            ("LOCAL_WORLD_SIZE", local_world, "at most WORLD_SIZE", world, local_world <= world),
+        ):
+            if not fits:
+                raise ConfigError(
+                    f"Inconsistent torchrun environment: {name}={value} must be {limit_name}={limit}. Let torchrun "
+                    "set these variables."
+                )
         run_id = environ[MARK]
         if run_id == "none":  # without --rdzv-id, use the torchrun process, which outlives restarts
             parent = psutil.Process(os.getppid())
@@ -162,8 +168,8 @@ class TorchrunEnv:
                 found = str(probe.getsockname()[0])
         except OSError as error:
             raise ConfigError(
-                f"This host cannot reach MASTER_ADDR={self.master_addr!r} ({error}). Pass torchrun an address that "
-                "all hosts can reach in --rdzv-endpoint, and in --local-addr on the first host."
+                f"This host cannot reach MASTER_ADDR={self.master_addr!r} ({error}). Set torchrun's --rdzv-endpoint "
+                "to an address that all hosts can reach. On the first host, also pass that address as --local-addr."
             ) from error
         return network_interfaces.outward_address() if _is_loopback(found) else found
 
@@ -284,9 +290,9 @@ class Leader(TorchrunSession):
                 left = until - time.monotonic()
                 if left <= 0:
                     raise DeadlineExceeded(
-                        f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} of {self.place.world} "
-                        f"processes did not join within {deadline_s:g} s. Check the output of {self.place.launcher}, "
-                        "or use a longer --deadline.",
+                        f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} did not join within "
+                        f"{deadline_s:g} s (the world size is {self.place.world}). Check the output of "
+                        f"{self.place.launcher}, or use a longer --deadline.",
                         tuple(missing),
                     )
                 waiting: list[socket.socket | Pipe] = [listener, *strangers]
@@ -336,7 +342,7 @@ class Leader(TorchrunSession):
         if len(members) != self.place.world:
             raise ConfigError(
                 f"The pattern needs {len(members)} processes, but {self.place.launcher} started {self.place.world}. "
-                f"Start {len(members)}{self.place.process_count_hint}."
+                f"Set the number of processes to {len(members)}{self.place.process_count_hint}."
             )
         prefix = f"weft/{self._token}/{next(self._starts)}"
         links = [
@@ -462,7 +468,9 @@ class Follower(TorchrunSession):
             except (OSError, Closed, CommError) as error:
                 if time.monotonic() >= until:
                     raise DeadlineExceeded(
-                        f"Rank {self.place.rank} cannot reach rank 0 within {deadline_s:g} s ({error}).", (0,)
+                        f"Rank {self.place.rank} could not reach rank 0 within {deadline_s:g} s ({error}). Check that "
+                        "rank 0 is running and reachable from this host, or use a longer --deadline.",
+                        (0,),
                     ) from error
                 time.sleep(0.1)
 
@@ -475,7 +483,9 @@ class Follower(TorchrunSession):
             raise _unreachable(ended, self.place)
         where = msgspec.json.decode(ask.reply["where"], type=LeaderAddress)
         if _is_loopback(self.host) and not _is_loopback(where.host):
-            raise Closed(f"the store lists {where.host}, but this run is restricted to loopback")
+            raise Closed(
+                f"the rendezvous store lists rank 0 at {where.host}, but this run uses only loopback addresses"
+            )
         pipe = Pipe(_ready(socket.create_connection((where.host, where.port), timeout=HELLO_S), deadline_s))
         try:
             hello = Hello(where.token, self.place.rank, self.place.group, self.agents, dict(request))
@@ -507,7 +517,9 @@ class Follower(TorchrunSession):
                 commands = self._leader.read() if self._leader in ready else []
             except Closed as error:
                 raise MemberFailed(
-                    f"Rank 0's process, which drives the run, is gone. Rank {self.place.rank} is exiting.", member=0
+                    f"Rank {self.place.rank} is exiting because it lost its connection to rank 0, which coordinates "
+                    "the run. Check the output of rank 0 for the cause.",
+                    member=0,
                 ) from error
 
     def _heard(self) -> list[dict[str, Any]]:
@@ -634,8 +646,9 @@ class Torchrun(Cluster):
     def world(self, workers: int | None) -> int:
         if workers not in (None, self.place.world):
             raise ConfigError(
-                f"workers={workers} conflicts with {self.place.launcher}, which started {self.place.world} processes. "
-                f"Omit --workers, or start {workers}{self.place.process_count_hint}."
+                f"workers={workers} conflicts with {self.place.launcher}, which started {self.place.world} "
+                f"process{'es' * (self.place.world != 1)}. Omit --workers, or set the number of processes to "
+                f"{workers}{self.place.process_count_hint}."
             )
         return self.place.world
 
@@ -647,8 +660,8 @@ class Torchrun(Cluster):
             return
         if transport not in ("gloo", "nccl", "none"):
             raise Incompatible(
-                f"Link {transport!r} is not supported for the processes that {self.place.launcher} started. Use "
-                "--link gloo, nccl on GPUs, or hierarchical on several hosts, or omit the option."
+                f"--link {transport} is not supported for the processes that {self.place.launcher} started. Omit the "
+                "option, or use --link gloo, --link nccl (on GPUs) or --link hierarchical (on several hosts)."
             )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:

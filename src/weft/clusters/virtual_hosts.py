@@ -55,7 +55,10 @@ def bits_per_s(rate: str) -> float:
     """Parse a rate such as "100mbit" or "2.5gbit" into bits per second."""
     found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kmg]?bit)", rate)
     if found is None or (bits := float(found[1]) * UNITS[found[2]]) < 1000:
-        raise ConfigError(f"rate={rate!r} is invalid. Use the notation of tc, such as 100mbit or 1gbit.")
+        raise ConfigError(
+            f"rate={rate!r} is invalid. Use a number followed by bit, kbit, mbit or gbit, such as 100mbit. The "
+            "minimum is 1kbit."
+        )
     return bits
 
 
@@ -151,7 +154,7 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
         ...     a.run(["ping", "-c", "1", b.address])
     """
     if not 1 <= number <= 250:
-        raise ConfigError(f"number={number} is invalid. Use 1 to 250 hosts.")
+        raise ConfigError(f"Cannot create {number} virtual hosts. Use a number from 1 to 250.")
     burst = 0 if rate is None else max(LEAST_BURST, round(bits_per_s(rate) / 8 * BURST_S))
     if reason := why_not():
         raise ConfigError(f"Cannot create virtual hosts: {reason}.")

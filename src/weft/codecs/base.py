@@ -133,7 +133,10 @@ class Codec(ABC):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if state:
-            raise ValueError(f"Codec {self.name} has no state, but the checkpoint holds {sorted(state)}.")
+            raise ValueError(
+                f"The {self.name} codec is stateless, but the checkpoint holds the state entries {sorted(state)} for "
+                "it."
+            )
 
 
 class Scratch:

@@ -25,7 +25,10 @@ def by_name(flat: Tensor, segments: Segments) -> dict[str, Tensor]:
 def fill(flat: Tensor, segments: Segments, state: Mapping[str, Any], what: str) -> None:
     views = by_name(flat, segments)
     if set(views) != set(state):
-        raise ValueError(f"Expected {what} of {sorted(views)}, but the checkpoint holds that of {sorted(state)}.")
+        raise ValueError(
+            f"Cannot restore {what} of gradient compression. Expected values for the parameters {sorted(views)}, but "
+            f"the checkpoint holds values for {sorted(state)}."
+        )
     for name, view in views.items():
         view.copy_(state[name])
 

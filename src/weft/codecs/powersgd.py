@@ -81,7 +81,7 @@ class PowerSgd(Codec):
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         if numel != self.numel:
-            raise ValueError(f"powersgd was built for {self.numel} elements, but got {numel}.")
+            raise ValueError(f"The powersgd codec was built for {self.numel} elements, but got {numel}.")
         return itemsize * (self._p_numel + self._q_numel + self._whole_numel)
 
     def sums(self, numel: int, itemsize: int = 4) -> list[int]:
@@ -132,7 +132,7 @@ class PowerSgd(Codec):
     def _buffers(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return the first all-reduce's buffer, its two parts (P and the uncompressed tensors), and the previous Q."""
         if len(x) != self.numel:
-            raise ValueError(f"powersgd was built for {self.numel} elements, but got {len(x)}.")
+            raise ValueError(f"The powersgd codec was built for {self.numel} elements, but got {len(x)}.")
         if self._q is None:
             self._q = self._first_q(x)
         first = self._scratch("first", self._p_numel + self._whole_numel, x.dtype, x.device)
@@ -203,12 +203,15 @@ class PowerSgd(Codec):
         self._lay_out({name: len(q) for name, q in state.items()})  # restore the warm-up's ranks as they were saved
         if {m.name for m in self.matrices} != set(state):
             names = [name for name, shape in self.segments if len(shape) > 1]
-            raise ValueError(f"powersgd expects Q for {names}, but the checkpoint holds {sorted(state)}.")
+            raise ValueError(
+                f"The powersgd codec expects Q matrices for the parameters {names}, but the checkpoint holds them for "
+                f"{sorted(state)}."
+            )
         for m in self.matrices:
             if tuple(state[m.name].shape) != (m.rank, m.columns):
                 raise ValueError(
-                    f"powersgd expects Q of {m.name} to have shape {(m.rank, m.columns)}, but the checkpoint's has "
-                    f"shape {tuple(state[m.name].shape)}."
+                    f"The powersgd codec expects the Q matrix of {m.name} to have shape {(m.rank, m.columns)}, but it "
+                    f"has shape {tuple(state[m.name].shape)} in the checkpoint."
                 )
         self._q = torch.cat([state[m.name].reshape(-1) for m in self.matrices])
 

@@ -47,7 +47,8 @@ class Blocks(Codec):
         at = 4 * self.num_blocks(numel)
         if len(payload) != self.nbytes(numel):
             raise ValueError(
-                f"{self.name}: expected {self.nbytes(numel)} bytes for {numel} elements, but got {len(payload)}."
+                f"The {self.name} payload for {numel} elements must have {self.nbytes(numel)} bytes, but it has "
+                f"{len(payload)}."
             )
         return payload[:at].view(torch.float32), payload[at:]
 
@@ -294,13 +295,14 @@ class Sign(Codec):
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         if numel != self.numel:
-            raise ValueError(f"sign was built for {self.numel} elements, but got {numel}.")
+            raise ValueError(f"The sign codec was built for {self.numel} elements, but got {numel}.")
         return sum(2 * (t.row_factors + t.column_factors) + -(-t.numel // 8) for t in self.tables)
 
     def _parts(self, x: Tensor, payload: Tensor) -> Iterator[Part]:
         if len(payload) != self.nbytes(len(x)):
             raise ValueError(
-                f"sign: expected {self.nbytes(len(x))} bytes for {len(x)} elements, but got {len(payload)}."
+                f"The sign payload for {len(x)} elements must have {self.nbytes(len(x))} bytes, but it has "
+                f"{len(payload)}."
             )
         at, end = 0, 2 * sum(t.row_factors + t.column_factors for t in self.tables)
         factors, codes = payload[:end].view(torch.bfloat16), payload[end:]

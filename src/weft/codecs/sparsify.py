@@ -70,7 +70,9 @@ class TopK(Sparsifier):
         """Return views of the values (k,), counts (blocks,), scale (1,) or (0,), and offsets (k,)."""
         lengths = self._lengths(len(out), out.element_size())
         if len(payload) != sum(lengths):
-            raise ValueError(f"topk: expected {sum(lengths)} bytes for {len(out)} elements, but got {len(payload)}.")
+            raise ValueError(
+                f"The topk payload for {len(out)} elements must have {sum(lengths)} bytes, but it has {len(payload)}."
+            )
         values, counts, scale, offsets = payload.split(lengths)
         k = num_kept(self.ratio, len(out))
         dtype = out.dtype if self.full else torch.float16
@@ -113,13 +115,15 @@ class TopK(Sparsifier):
     def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
         values, counts, scale, offsets = self._parts(payload, out)
         if int(counts.sum()) != len(offsets):
-            raise ValueError(f"topk: the payload declares {int(counts.sum())} entries, but holds {len(offsets)}.")
+            raise ValueError(f"The topk payload declares {int(counts.sum())} entries, but holds {len(offsets)}.")
         starts = torch.arange(len(counts), device=out.device) * BLOCK
         chosen = torch.repeat_interleave(starts, counts.long(), output_size=len(offsets)) + (
             offsets.long() & (BLOCK - 1)
         )
         if len(chosen) and int(chosen[-1]) >= len(out):
-            raise ValueError(f"topk: an entry at index {int(chosen[-1])} is out of range for {len(out)} elements.")
+            raise ValueError(
+                f"The topk payload contains the index {int(chosen[-1])}, which is out of range for {len(out)} elements."
+            )
         out.index_add_(0, chosen, scaled(values, scale, out.dtype), alpha=alpha)
 
 

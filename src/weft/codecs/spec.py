@@ -188,6 +188,8 @@ def parse(text: str) -> Spec:
         except ValueError:
             value = math.nan
         if not argument.fits(value):
-            raise ConfigError(f"compress={text!r}: {argument.name} {given[k]!r} is invalid. Use {argument.wanted}.")
+            raise ConfigError(
+                f"In compress={text!r}, the argument {argument.name}={given[k]!r} is invalid. Use {argument.wanted}."
+            )
         arguments[argument.name] = value
     return Spec(name, arguments)

@@ -70,8 +70,9 @@ class RingLink(Link):
         others = tuple(k for k in ids if k != ids[rank])
         if endpoint.member != ids[rank] or not set(others) <= set(endpoint.peers):
             raise ValueError(
-                f"Expected rank {rank} of {world} to have the endpoint of process {ids[rank]} with peers {others}, "
-                f"but got that of process {endpoint.member} with peers {endpoint.peers}."
+                f"Rank {rank} of {world} was given the wrong endpoint. Expected the endpoint of process {ids[rank]} "
+                f"with peers {others}. The given one belongs to process {endpoint.member} and has peers "
+                f"{endpoint.peers}."
             )
         if collective not in (AUTO, *COLLECTIVES):
             raise ValueError(f"Unknown collective {collective!r}. Use one of: {AUTO}, {', '.join(COLLECTIVES)}.")
@@ -374,8 +375,8 @@ class _Call:
             shape = self.check(head).shapes[0]
             if math.prod(shape) * dtype.itemsize != head.payload_bytes:
                 raise CommError(
-                    f"Rank {head.sender} sent {head.payload_bytes} bytes, which does not match its shape "
-                    f"{list(shape)}.",
+                    f"Rank {head.sender} sent {head.payload_bytes} bytes, which does not match the tensor shape "
+                    f"{list(shape)} that it declared.",
                     (head.sender,),
                 )
             try:
@@ -395,7 +396,9 @@ class _Call:
         their = decode_meta(head.meta)
         if head.seq != self.seq or self._compared(their) != self._compared(self.meta):
             raise Mismatch(
-                f"Ranks disagree: {_said(self.rank, self.meta, self.seq)}, {_said(head.sender, their, head.seq)}.",
+                f"The ranks made different collective calls: {_said(self.rank, self.meta, self.seq)}, but "
+                f"{_said(head.sender, their, head.seq)}. Each rank must make the same calls in the same order, with "
+                "the same shapes and dtypes.",
                 tuple(sorted((self.rank, head.sender))),
             )
         return their
@@ -407,7 +410,7 @@ class _Call:
 
 
 def _said(rank: int, meta: Meta, seq: int) -> str:
-    return f"rank {rank} called {meta} at {meta.tag} (its call {seq})"
+    return f"rank {rank} called {meta} at {meta.tag} (call number {seq})"
 
 
 def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:

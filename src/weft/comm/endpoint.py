@@ -137,7 +137,7 @@ def allocate(head: Head) -> Sequence[memoryview]:
         return [np.empty(head.payload_bytes, np.uint8).data]
     except MemoryError as error:
         raise CommError(
-            f"Cannot allocate the {head.payload_bytes:,} bytes that process {head.sender} announced."
+            f"Cannot allocate the {head.payload_bytes:,} bytes needed to receive a message from process {head.sender}."
         ) from error
 
 
@@ -219,7 +219,9 @@ class Endpoint(ABC):
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each connected peer."""
-        raise Incompatible(f"{type(self).__name__} has no sockets to rate-limit. Use --link tcp.")
+        raise Incompatible(
+            f"Cannot limit the bandwidth of {type(self).__name__}, because it does not use sockets. Use --link tcp."
+        )
 
     # Messages
 
@@ -277,7 +279,9 @@ class Endpoint(ABC):
                 self._progress(max(0.0, min(left, self._look_every_s)))
                 self._look_for_silent()
                 if left <= 0 and not self._events:
-                    raise DeadlineExceeded(f"Process {self.member} received nothing before its timeout.")
+                    raise DeadlineExceeded(
+                        f"Process {self.member} timed out while waiting for a message from any peer."
+                    )
             return self._events.popleft()
         finally:
             self._place_any = None
@@ -432,7 +436,10 @@ class Endpoint(ABC):
             left = until - time.monotonic()
             if left <= 0:
                 raise DeadlineExceeded(
-                    f"Process {peer} has not received {MAX_QUEUED} queued frames within {self.deadline_s:g} s.", (peer,)
+                    f"Timed out after {self.deadline_s:g} s waiting for process {peer} to receive its messages. The "
+                    f"send queue is full ({MAX_QUEUED} messages). Check whether that process is stuck, or use a "
+                    "longer --deadline.",
+                    (peer,),
                 )
             self._progress(left)
 
@@ -490,9 +497,13 @@ def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> N
             raise lost.error
     if dead := [lost for lost in gone if not lost.left]:
         ranks = tuple(lost.peer for lost in dead)
-        raise PeerLost(f"{doing}: {ranks_are(ranks)} gone ({dead[0].reason}).", ranks)
+        raise PeerLost(f"Cannot complete {doing}: {ranks_are(ranks)} gone ({dead[0].reason}).", ranks)
     if left := tuple(lost.peer for lost in gone if lost.peer in needed):
-        raise PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed).", left)
+        raise PeerLost(
+            f"Cannot complete {doing}: {ranks_are(left)} gone (the connection was closed before the operation "
+            "finished).",
+            left,
+        )
 
 
 def ask_after_s(patience_s: float) -> float:
@@ -507,7 +518,9 @@ def error_in(goodbye: Head) -> CommError | None:
         data = decode_json(framing.decode_meta(goodbye.meta).tag.encode())
         error = from_wire(data)
     except (msgspec.MsgspecError, KeyError, TypeError, AttributeError) as reason:
-        raise CommError(f"Received a malformed goodbye frame: {reason}.") from reason
+        raise CommError(
+            f"A peer reported an error while disconnecting, but the report cannot be decoded: {reason}."
+        ) from reason
     return error if isinstance(error, CommError) else CommError(str(error))
 
 

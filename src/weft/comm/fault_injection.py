@@ -60,11 +60,12 @@ class Fault:
             raise ConfigError(f"Unknown fault {self.kind!r}. Use one of: {', '.join(get_args(FaultKind))}.")
         if not (self.seconds >= 0 and math.isfinite(self.seconds)):
             raise ConfigError(
-                f"seconds={self.seconds} is invalid for the fault {self.kind}. Use a number of 0 or more."
+                f"seconds={self.seconds} is invalid for the {self.kind!r} fault. Use a finite number of 0 or more."
             )
         if not (self.factor >= 1 and math.isfinite(self.factor)):
             raise ConfigError(
-                f"factor={self.factor} is invalid for the fault {self.kind}. Use 1 (no slowdown) or more."
+                f"factor={self.factor} is invalid for the {self.kind!r} fault. Use 1 (no slowdown) or a larger finite "
+                "number."
             )
         if self.kind == "throttle" and not 0 < self.bytes_per_s < 2**31:
             raise ConfigError(
@@ -263,7 +264,9 @@ class FaultyLink(WrappedLink):
                 self.traffic.wait_s += fault.seconds  # counted as network time, because the other ranks wait too
             elif fault.kind == "drop":
                 self._link.close()
-                raise PeerLost(f"The link of rank {self.rank} was broken by the injected {fault}.", (self.rank,))
+                raise PeerLost(
+                    f"Rank {self.rank} was disconnected from its peers by the injected {fault}.", (self.rank,)
+                )
             elif fault.kind == "corrupt":
                 _flip_one_byte(tensors)
             elif fault.kind == "raise_error":
@@ -344,7 +347,8 @@ def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int])
                 time.sleep(fault.seconds)
             elif fault.kind == "drop":
                 raise PeerLost(
-                    f"The link of process {endpoint.member} was broken by the injected {fault}.", (endpoint.member,)
+                    f"Process {endpoint.member} was disconnected from its peers by the injected {fault}.",
+                    (endpoint.member,),
                 )
             elif fault.kind == "raise_error":
                 raise RuntimeError(f"Raised by the injected {fault}.")

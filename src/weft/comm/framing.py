@@ -47,8 +47,8 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         data = _meta_encoder.encode(self)
         if len(data) > MAX_META:
             raise CommError(
-                f"The metadata of {self.op!r} takes {len(data)} bytes, but at most {MAX_META} can be sent. Pass fewer "
-                "tensors in one call, or one flat tensor."
+                f"The tensor metadata (shapes and dtypes) for {self.op!r} takes {len(data)} bytes, but at most "
+                f"{MAX_META} can be sent. Pass fewer tensors in one call, or one flat tensor."
             )
         return data
 
@@ -99,19 +99,20 @@ def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
     """Parse a frame's fixed-size header. Return a ``Head`` with empty metadata, and the metadata's length in bytes."""
     magic, version, kind, sender, incarnation, meta_bytes, seq, payload_bytes = _HEADER.unpack(data)
     if magic != MAGIC:
-        raise CommError(f"Not a Weft frame: it begins with {bytes(magic)!r}, not {MAGIC!r}.")
+        raise CommError(
+            f"The received data is not a Weft message. It begins with {bytes(magic)!r} instead of {MAGIC!r}."
+        )
     if version != VERSION:
         raise CommError(
-            f"The peer uses wire version {version}, but this process uses {VERSION}. Install the same version of Weft "
-            "everywhere."
+            f"The peer uses protocol version {version}, but this process uses {VERSION}. Install the same version of "
+            "Weft on all hosts."
         )
     if kind not in Kind._value2member_map_:
         raise CommError(f"Unknown frame kind {kind}. Expected one of: {', '.join(k.name for k in Kind)}.")
-    if meta_bytes > MAX_META or payload_bytes > MAX_PAYLOAD:
-        raise CommError(
-            f"A frame of {meta_bytes} + {payload_bytes} bytes (metadata + payload) exceeds the limits of {MAX_META} + "
-            f"{MAX_PAYLOAD}."
-        )
+    if meta_bytes > MAX_META:
+        raise CommError(f"A frame declares {meta_bytes} bytes of metadata, which exceeds the limit of {MAX_META}.")
+    if payload_bytes > MAX_PAYLOAD:
+        raise CommError(f"A frame declares {payload_bytes} bytes of payload, which exceeds the limit of {MAX_PAYLOAD}.")
     return Head(Kind(kind), sender, incarnation, seq, b"", payload_bytes), meta_bytes
 
 

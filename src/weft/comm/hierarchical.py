@@ -125,8 +125,8 @@ class HierarchicalLink(Link):
     def pace(self, bytes_per_s: float) -> None:
         if self._outer is None:
             raise Incompatible(
-                f"Cannot rate-limit rank {self.rank}, which only uses shared memory within its host. Limit the host's "
-                f"leader, rank {self.hosts[self._host][0]}, instead."
+                f"Cannot limit the bandwidth of rank {self.rank}, because it communicates only through shared memory. "
+                f"Limit rank {self.hosts[self._host][0]} instead, which handles the network traffic of that host."
             )
         self._outer.pace(bytes_per_s)
 
@@ -272,5 +272,7 @@ def _said_by(rank: int, key: str, store: Store, deadline_s: float, names: Sequen
         return store.get(key).decode()
     except RuntimeError as error:
         raise DeadlineExceeded(
-            f"Rank {names[rank]} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}).", (names[rank],)
+            f"Rank {names[rank]} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}). Check that it "
+            "is running, or use a longer --deadline.",
+            (names[rank],),
         ) from error

@@ -117,8 +117,9 @@ class InprocEndpoint(Endpoint):
                 holder = getattr(self._baton, "holder", None)
                 who = "Another worker" if holder is None else f"Worker {holder}"
                 raise DeadlineExceeded(
-                    f"{who} has been computing for longer than the combined timeouts of all workers "
-                    f"({self.deadline_s:g} s each). In-process workers compute one at a time.",
+                    f"{who} has been computing for more than {self.deadline_s * (1 + len(self._others)):g} s. This "
+                    "blocks the other workers, because in-process workers compute one at a time. Check whether it is "
+                    "stuck, or use a longer --deadline.",
                     () if holder is None else (holder,),
                 )
 

@@ -179,7 +179,7 @@ class Link(ABC):
         self._check_two()
         if self.all_gather(tensor)[1 - self.rank].numel():
             raise Mismatch(
-                "Ranks disagree: both ends of a two-rank link are sending, and neither is receiving.", (0, 1)
+                "Both ranks called send() at the same time. One rank must call receive() while the other sends.", (0, 1)
             )
 
     def receive(self) -> torch.Tensor:
@@ -194,7 +194,10 @@ class Link(ABC):
 
         Do not modify the tensors afterward. The receiver must ``fetch`` the message before the next collective.
         """
-        raise Incompatible(f"Link {self.transport!r} supports only collectives.")
+        raise Incompatible(
+            f"The {self.transport!r} transport supports only collectives, so it cannot send point-to-point messages "
+            "with post()."
+        )
 
     def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
         """Return the messages that other ranks sent with ``post``, in the order in which each rank sent them.
@@ -203,11 +206,14 @@ class Link(ABC):
             like: Tensors with the shapes and dtypes to expect. A message may also contain no tensors.
             wait_s: How long to wait at most if no message has arrived.
         """
-        raise Incompatible(f"Link {self.transport!r} supports only collectives.")
+        raise Incompatible(
+            f"The {self.transport!r} transport supports only collectives, so it cannot receive point-to-point "
+            "messages with fetch()."
+        )
 
     def _check_two(self) -> None:
         if self.world != 2:
-            raise CommError(f"send and receive require a link of two ranks, but this one has {self.world}.")
+            raise CommError(f"send() and receive() require a link of two ranks, but this link has {self.world}.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
         """Yield slices that split a flat tensor into chunks, so that gathering one takes at most ``PIECE_BYTES``."""
@@ -226,7 +232,10 @@ class Link(ABC):
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each peer, to simulate a slower network."""
-        raise Incompatible(f"Link {self.transport!r} has no sockets to rate-limit. Use --link tcp.")
+        raise Incompatible(
+            f"Cannot limit the bandwidth of the {self.transport!r} transport, because Weft can throttle only its own "
+            "TCP sockets. Use --link tcp."
+        )
 
     def interrupt(self, error: CommError) -> None:
         """Make a blocked call raise ``error`` within half a second and close the link. Call from another thread."""

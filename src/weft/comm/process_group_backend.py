@@ -48,7 +48,10 @@ class LinkGroup(dist.ProcessGroup):
         if len(ranks) == 1:
             return LinkGroup({tuple(ranks): SoloLink()}, tuple(ranks))
         if tuple(ranks) not in self.links:
-            raise CommError(f"Workers {list(ranks)} have no link of their own. Request one in Pattern.groups.")
+            raise CommError(
+                f"Cannot create a process group for ranks {list(ranks)}, because the pattern did not declare that "
+                "group. Add it to Pattern.groups."
+            )
         return LinkGroup(self.links, tuple(ranks))
 
     def getBackendName(self) -> str:
@@ -82,7 +85,9 @@ class LinkGroup(dist.ProcessGroup):
             if op == dist.ReduceOp.AVG:
                 torch._foreach_div_(list(tensors), self.link.world)
         else:
-            raise Incompatible(f"Reduction {op} is not supported on Weft's links. Use sum, avg, max or min.")
+            raise Incompatible(
+                f"Weft's torch.distributed backend does not support the reduction {op}. Use sum, avg, max or min."
+            )
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> Any:
         self.link.all_gather_into(output.view(self.link.world, -1), mine.reshape(-1))
@@ -167,7 +172,8 @@ def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = 
         return
     if dist.is_initialized():
         raise CommError(
-            "torch.distributed already has a default process group in this process. Let Weft initialize it instead."
+            "torch.distributed already has a default process group in this process, but Weft needs to create its "
+            "own. Remove the call to init_process_group()."
         )
     if BACKEND.upper() not in dist.Backend._plugins:
         dist.Backend.register_backend(BACKEND, _make, devices=["cpu"])

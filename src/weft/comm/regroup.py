@@ -183,7 +183,8 @@ class _Rendezvous:
             endpoint.serve(LOOK_S)
             if time.monotonic() > give_up:
                 raise DeadlineExceeded(
-                    f"Processes {sorted(self.heard)} did not agree on a new group within {5 * self.patience_s:g} s.",
+                    f"The rendezvous after a process left or joined timed out after {5 * self.patience_s:g} s. The "
+                    f"processes that responded ({sorted(self.heard)}) did not agree on a new group.",
                     (),
                 )
         endpoint.on_unclaimed = None

@@ -148,8 +148,9 @@ class TcpEndpoint(Endpoint):
             left = until - time.monotonic()
             if left <= 0:
                 raise DeadlineExceeded(
-                    f"Process {self.member} could not connect to process {', '.join(map(str, missing))} within "
-                    f"{self.deadline_s:g} s.",
+                    f"Process {self.member} could not connect to process{'es' * (len(missing) > 1)} "
+                    f"{', '.join(map(str, missing))} within {self.deadline_s:g} s. Check that all processes are "
+                    "running and can reach each other, or use a longer --deadline.",
                     tuple(missing),
                 )
             self._progress(left)
@@ -192,7 +193,8 @@ class TcpEndpoint(Endpoint):
                     return False
                 if time.monotonic() + 0.05 > until:
                     raise DeadlineExceeded(
-                        f"Process {self.member} cannot reach process {peer} at {address[0]}:{address[1]}: {error}.",
+                        f"Process {self.member} timed out connecting to process {peer} at {address[0]}:{address[1]} "
+                        f"({error}). Check that the peer is running and that no firewall blocks the port.",
                         (peer,),
                     ) from error
                 time.sleep(0.05)
@@ -362,7 +364,8 @@ class TcpEndpoint(Endpoint):
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)
         if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):
             raise ConnectionResetError(
-                f"unexpected {hello.kind.name} from an unidentified peer claiming to be process {peer}"
+                f"expected a handshake from a known peer, but got a {hello.kind.name} frame that claims to be from "
+                f"process {peer}"
             )
         if hello.incarnation <= self._newest.get(peer, -1):
             raise ConnectionResetError(f"process {peer} connected with stale incarnation {hello.incarnation}")

@@ -126,7 +126,9 @@ class Connection:
                 self.wake_at(min(len(space), AT_ONCE_BYTES) if reader.placed else 1)
                 return False
             if not num_bytes:
-                raise ConnectionResetError("connection closed" + (" within a frame" if reader.within_frame else ""))
+                raise ConnectionResetError(
+                    "connection closed" + (" in the middle of a message" if reader.within_frame else "")
+                )
             if self.peer is not None:
                 heard[self.peer] = time.monotonic()
             budget -= num_bytes

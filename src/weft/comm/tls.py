@@ -98,7 +98,7 @@ def context_of(path: str, server_side: bool) -> ssl.SSLContext:
             if isinstance(error, ssl.SSLError | ValueError)
             else f"cannot be read: {error.strerror}"
         )
-        raise ConfigError(f"key={path!r} {why}. Create one with `weft key FILE`.") from error
+        raise ConfigError(f"key={path!r} {why}. Check the path, or create a key file with `weft key FILE`.") from error
     return context
 
 
@@ -181,7 +181,9 @@ class SecureSocket:
             except BlockingIOError:
                 wait_s = until - time.monotonic()
                 if wait_s <= 0:
-                    raise TimeoutError("the peer is not reading") from None
+                    raise TimeoutError(
+                        "timed out while sending, because the peer is not reading from the connection"
+                    ) from None
                 wait_ready([self], wait_s, write=not self.awaits_read)
 
 

@@ -87,7 +87,9 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
     @functools.cache
     def combine(op: str) -> Combine:
         if dtype not in (torch.bfloat16, torch.float16):
-            raise ValueError(f"{name_of(dtype)} cannot be reduced. Use float16, bfloat16, or a wider dtype.")
+            raise ValueError(
+                f"Tensors of dtype {name_of(dtype)} cannot be reduced. Use float16, bfloat16, or a wider dtype."
+            )
         plus = torch.add if op == "sum" else torch.maximum
         # Accumulate in float32, so that a sum is rounded only once for any number of ranks.
         held = _Scratch(lambda: torch.empty(BLOCK // dtype.itemsize, dtype=torch.float32))

@@ -136,7 +136,7 @@ class ShmEndpoint(TcpEndpoint):
 
     def _has_back(self, peer: int, number: int) -> None:
         if (sending := self._lent.pop((peer, number), None)) is None:
-            raise ConnectionResetError("it returned a loan that it does not hold")
+            raise ConnectionResetError("it released a shared memory buffer that it did not hold")
         sending.done = True
 
     def _take_loan(self, peer: int, connection: Connection, told: Head) -> bool:
@@ -174,11 +174,12 @@ class ShmEndpoint(TcpEndpoint):
         The loan is returned when the last reference to that view is dropped.
         """
         if len(told.meta) < _LOAN.size:
-            raise ConnectionResetError("its LENT frame has no location")
+            raise ConnectionResetError("it sent a shared memory message without the location of the data")
         number, offset, nbytes, returned = _LOAN.unpack_from(told.meta)
         if not 0 < nbytes <= MAX_PAYLOAD or offset + nbytes > self._region.nbytes_per_rank:
             raise ConnectionResetError(
-                f"it lent bytes {offset} to {offset + nbytes} of a heap of {self._region.nbytes_per_rank} bytes"
+                f"it referred to bytes {offset} to {offset + nbytes} of its shared memory, which has "
+                f"{self._region.nbytes_per_rank} bytes"
             )
         if returned:
             self._has_back(peer, returned - 1)

@@ -271,7 +271,10 @@ class ShmLink(Link):
     def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
         """Run ``body(plan, *args)`` as one timed and numbered call. A failure makes the link unusable."""
         if self._error is not None:
-            raise type(self._error)(f"{plan.text}: this link is no longer usable. {self._error}", self._error.ranks)
+            raise type(self._error)(
+                f"Cannot run {plan.text}, because the shared memory connection is no longer usable. {self._error}",
+                self._error.ranks,
+            )
         traffic, started = self.traffic, perf_counter()
         waited = traffic.wait_s
         self._ranks.now = plan

@@ -33,7 +33,7 @@ def supported() -> str | None:
     if not sys.platform.startswith("linux"):
         return f"shared memory requires Linux, but this is {sys.platform}"
     if platform.machine().lower() not in ("x86_64", "amd64"):
-        return f"shared memory requires the store order of x86-64, but this is {platform.machine()}"
+        return f"shared memory requires the memory ordering guarantees of x86-64, but this is {platform.machine()}"
     return None
 
 
@@ -61,22 +61,22 @@ class Region:
         """
         if reason := supported():
             raise ConfigError(f"Cannot create a shared memory region: {reason}. Use --link tcp.")
-        if world < 1 or nbytes_per_rank < 0:
-            raise ConfigError(
-                f"A region needs world >= 1 and nbytes_per_rank >= 0, but got {world} and {nbytes_per_rank}."
-            )
+        if world < 1:
+            raise ConfigError(f"A shared memory region needs world >= 1, but got {world}.")
+        if nbytes_per_rank < 0:
+            raise ConfigError(f"A shared memory region needs nbytes_per_rank >= 0, but got {nbytes_per_rank}.")
         nbytes_per_rank = align(nbytes_per_rank, PAGE)
         size = PAGE + world * (PAGE + 2 * SLOT + SCRATCH + nbytes_per_rank)
         try:
             if size > (left := memory_left()):  # mmap would succeed, but using the pages would trigger the OOM killer
-                raise OSError(f"{left:,} bytes are left")
+                raise OSError(f"only {left:,} bytes are available")
             if fd >= 0:
                 os.ftruncate(fd, size)
             memory = mmap.mmap(fd, size, mmap.MAP_SHARED | (mmap.MAP_ANONYMOUS if fd < 0 else 0))
         except (OSError, OverflowError) as error:
             raise ConfigError(
-                f"Cannot map {size:,} bytes of shared memory for {world} ranks ({error}). Use fewer workers, a "
-                "smaller model, or --link tcp."
+                f"Cannot map {size:,} bytes of shared memory for {world} rank{'s' * (world != 1)} ({error}). Use "
+                "fewer workers, a smaller model, or --link tcp."
             ) from error
         if crowded is None:
             crowded = world > usable_cores()

@@ -143,7 +143,7 @@ class RankSync:
                 gone.add(rank)
         if gone and (lost := tuple(r for r in self.missing(target) if r in gone)):  # it may have arrived, then left
             raise PeerLost(
-                f"{self._named(lost).capitalize()} died or closed the link before the end of {self._call_text()}.",
+                f"{self._named(lost).capitalize()} died or disconnected before the end of {self._call_text()}.",
                 self._members(lost),
             )
         if missing and late:
