@@ -248,7 +248,7 @@ class RunFolder:
     def occupied_error(path: Path, whose: str = "") -> RunFolderError:
         whose = f", {whose}" if whose else ""
         return RunFolderError(
-            f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or use "
+            f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or continue that run with "
             f"`{weft_command('resume', path)}`."
         )
 
@@ -322,7 +322,9 @@ class RunFolder:
         try:
             return dict(decode_json(path.read_bytes()))
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
-            raise RunFolderError(f"{str(path)!r} is damaged: {error}. Remove it to resume the run.") from error
+            raise RunFolderError(
+                f"{str(path)!r} is damaged: {error}. Remove this file, then resume the run."
+            ) from error
 
     def writer(self) -> int | None:
         """Return the PID of the process that holds this folder's lock, or None if the folder is not locked."""

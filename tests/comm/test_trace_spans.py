@@ -134,7 +134,7 @@ def test_a_quick_round_makes_the_offset_sure() -> None:
 
 
 def test_offsets_need_rounds_of_both() -> None:
-    with pytest.raises(ValueError, match="1 own rounds and 0"):
+    with pytest.raises(ValueError, match=r"len\(own\) is 1 and len\(theirs\) is 0"):
         clock_offset([(0.0, 1.0)], [])
 
 

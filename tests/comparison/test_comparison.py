@@ -61,7 +61,7 @@ def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
     assert goal_from_target(parse_target("rmse:min=0.2"), known).direction == "min"
     for text, said in (
         ("rmse=0.2", "rmse:max=0.2 or rmse:min=0.2"),
-        ("loss:max=0.2", "contradicts the task, which declares loss:min"),
+        ("loss:max=0.2", "contradicts the task, whose metric_goals say that lower is better"),
         ("auc=0.2", "does not measure 'auc'. Choose from: accuracy, loss, rmse"),
     ):
         with pytest.raises(ConfigError, match=said):

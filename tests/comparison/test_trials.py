@@ -118,7 +118,9 @@ def test_after_an_interruption_the_same_call_goes_on(tmp_path: Path) -> None:
     again = weft.compare(Slow(), "allreduce,localsgd", workers=2, batch=24, steps=40, rounds=1, run_dir=folder)
     assert again["allreduce"].trials == stopped["allreduce"].trials
     assert len(again["localsgd"].trials) == 1
-    with pytest.raises(RunFolderError, match="holds a comparison with workers 2, but 3 was requested"):
+    with pytest.raises(
+        RunFolderError, match="holds a comparison with different settings: 'workers' was 2, but is now 3"
+    ):
         weft.compare(Slow(), "allreduce", workers=3, batch=24, steps=40, run_dir=folder)
 
 

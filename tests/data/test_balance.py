@@ -51,7 +51,7 @@ def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, 
 
 
 def test_too_few_examples_are_refused() -> None:
-    with pytest.raises(ValueError, match="5 examples is too small to give 2 to each of 3 ranks"):
+    with pytest.raises(ValueError, match="size of 5 is too small for 3 ranks with a local batch size of at least 2"):
         best_batch_sizes(workers([0.0] * 3, [1.0] * 3), 5, least=2)
 
 

@@ -197,7 +197,7 @@ def test_min_size_is_kept(shards: int, min_size: int, spare: int, seed: int, kin
     n = shards * min_size + spare
     parts = kind(0.05 if kind is not PowerLaw else 5.0, min_size=min_size).split(n, shards, seed, np.arange(n) % 3)
     assert min(map(len, parts)) >= min_size
-    with pytest.raises(DataError, match=f"{n} examples .* {n // min_size + 1} shards"):
+    with pytest.raises(DataError, match=f"{n} examples? .* {n // min_size + 1} shards"):
         kind(0.5, min_size=min_size).split(n, n // min_size + 1, seed, np.arange(n) % 3)
 
 
@@ -262,7 +262,7 @@ def test_shuffle_has_no_shards() -> None:
 
 
 def test_fewer_keys_than_shards_names_both() -> None:
-    with pytest.raises(DataError, match=r"2 distinct keys .* 3 shards"):
+    with pytest.raises(DataError, match=r"3 shards .* 2 distinct keys"):
         ByKey().split(9, 3, 0, keys=[0, 0, 0, 0, 1, 1, 1, 1, 1])
 
 
@@ -271,7 +271,7 @@ def test_labels_or_keys_that_are_missing_or_misshapen(partitioner: Partitioner) 
     what = "keys" if partitioner.needs_keys else "labels"
     with pytest.raises(DataError, match=f"needs {what}"):
         partitioner.split(4, 2, 0)
-    with pytest.raises(DataError, match=r"shape \(3,\), but there are 4"):
+    with pytest.raises(DataError, match=r"shape \(3,\), but the dataset has length 4"):
         partitioner.split(4, 2, 0, **{what: [0, 1, 2]})
     with pytest.raises(DataError, match=r"shape \(4, 1\)"):
         partitioner.split(4, 2, 0, **{what: [[0], [1], [2], [3]]})
@@ -279,7 +279,7 @@ def test_labels_or_keys_that_are_missing_or_misshapen(partitioner: Partitioner) 
 
 def test_pathological_that_cannot_fit_says_what_would() -> None:
     labels = np.arange(100) % 10
-    with pytest.raises(DataError, match=r"10 labels do not fit on 3 shards .*labels=2.*\. Use labels=4 or 5 shards"):
+    with pytest.raises(DataError, match=r"10 distinct labels, .* 3 shards .*labels=2.*labels=4, or at least 5 shards"):
         Pathological(2).split(100, 3, 0, labels)
     Pathological(4).split(100, 3, 0, labels)
     Pathological(2).split(100, 5, 0, labels)

@@ -324,7 +324,8 @@ def test_chosen_shares_leave_the_joined_batches_as_they_are(
 
 @pytest.mark.parametrize("shares", [[3, 4], [3, 3, 4], [-1, 9], [8]])
 def test_shares_that_are_none_are_refused(shares: list[int]) -> None:
-    with pytest.raises(ValueError, match="add up to 8"):
+    says = "one local batch size per rank" if len(shares) != 2 else "negative" if min(shares) < 0 else "add up to 8"
+    with pytest.raises(ValueError, match=says):
         ranks(20, 8, 2)[0].cut(shares)
 
 

@@ -201,6 +201,8 @@ def test_what_may_not_change_across_a_resume(other: dict[str, Any], says: list[s
 
 
 def test_more_workers_than_shards() -> None:
-    with pytest.raises(DataError, match=r"5 workers cannot share 2 shards \(2 files.*at most 2 workers.*split=3"):
+    with pytest.raises(
+        DataError, match=r"5 workers cannot share 2 shards.* 2 non-empty files.*at most 2 workers.*split=3"
+    ):
         ShardSampler(index_of([[4, 4, 4, 4], [4, 4, 4], []]), 5, 0, 5, 0)
     assert len(ranks(index_of([[4, 4, 4, 4], [4, 4, 4], []], split=3), 5, 5)) == 5

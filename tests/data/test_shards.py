@@ -60,7 +60,7 @@ def test_records_are_rows_dicts_and_lines(tmp_path: Path) -> None:
     assert reader_of(tmp_path / "parquet/s000.parquet")[3] == {"id": 3, "half": 1.5, "text": "t3"}
     tripled = reader_of(tmp_path / "npy/s000.npy", transform=lambda row: int(row[0]) * 3)
     assert tripled.__getitems__([4, 0]) == [12, 0]
-    with pytest.raises(IndexError, match="Record 5 is out of range for 5 records"):
+    with pytest.raises(IndexError, match="Record 5 is out of range for a dataset of length 5"):
         tripled[5]
 
 
@@ -233,7 +233,7 @@ def test_a_glob_that_matches_nothing_and_a_missing_file(tmp_path: Path) -> None:
 
 
 def test_an_empty_set(tmp_path: Path) -> None:
-    refused(Shards(write_shards(tmp_path, [0, 0], "npy")), "s000.npy and 1 more contain no records")
+    refused(Shards(write_shards(tmp_path, [0, 0], "npy")), "s000.npy contains no records", "any other of the 2 files")
     (tmp_path / "a.txt").touch()
     refused(Shards(tmp_path / "a.txt"), "a.txt", "no records")
     (tmp_path / "a.csv").touch()
@@ -273,7 +273,7 @@ def test_npy_that_cannot_stream(tmp_path: Path) -> None:
     for array, what in [
         (np.asfortranarray(np.zeros((4, 3))), "Fortran order"),
         (np.array(3.0), "a scalar"),
-        (np.array([{}], object), "dtype object"),
+        (np.array([{}], object), "has dtype object"),
         (np.zeros(3, [("a", "f4")]), "dtype [('a'"),
     ]:
         np.save(path, array, allow_pickle=True)
@@ -308,7 +308,7 @@ def test_a_bad_cell_is_named_with_file_record_and_column(tmp_path: Path) -> None
     refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347, column 'y'", "oops", 'types={"y": "string"}')
     rows[2345] = "2345"
     path.write_text("\n".join(["x,y", *rows]))
-    refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347 has 1 cells, but the table has 2", "'2345'")
+    refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347 has 1 cell, but the table has 2", "'2345'")
     rows[2345] = '2345,"7'
     path.write_text("\n".join(["x,y", *rows]))
     refused(Shards(path, buffer_mb=TINY), "a.csv: a quoted value is not closed", "byte")
@@ -362,7 +362,7 @@ def test_files_that_changed_since_they_were_counted(tmp_path: Path) -> None:
     path = tmp_path / "s001.npy"
     kept, stat = path.read_bytes(), path.stat()
     os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns + 1))
-    with pytest.raises(DataError, match=r"s001.npy has changed .*has been rewritten"):
+    with pytest.raises(DataError, match=r"s001.npy has changed .*modification time differs"):
         shards.same(index)
     with pytest.raises(DataError, match=r"s001.npy has changed"):
         Reader(shards, index).records(np.arange(40))

@@ -161,7 +161,7 @@ def test_what_changed_between_start_and_resume_is_named(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"s003.npy no longer exists"):
         weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     path.write_bytes(kept.read_bytes())
-    with pytest.raises(DataError, match=r"s003.npy has changed .*has been rewritten"):
+    with pytest.raises(DataError, match=r"s003.npy has changed .*modification time differs"):
         weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     kept.rename(path)
     assert weft.resume(tmp_path / "run", task=Given(shards_of(data))).steps == 27

@@ -109,7 +109,7 @@ def test_reads_a_column(tmp_path: Path, text: str, column: str) -> None:
         ("nan\n1\n", "", DataError, ["line 1, column 0", "'nan'"]),
         ("a,b\n1,\n", "b", DataError, ["line 2, column 'b' is empty", "missing=ffill"]),
         ("1\n2\n3\n4\n10\n", "", DataError, ["last value (10) is the sum", "footer=1"]),
-        ("a,b\n1,2\n3\n", "b", DataError, ["line 3 has 1 cells", "the table has 2"]),
+        ("a,b\n1,2\n3\n", "b", DataError, ["line 3 has 1 cell,", "the table has 2"]),
         ("1\n\n2\n", "", DataError, ["line 2, column 0 is empty", "missing=ffill"]),
         ('a,b\n"x\ny",1\n3,z\n', "b", DataError, ["line 4, column 'b'", "'z'"]),
         ("a,b\n1,2\n", "", ConfigError, ["2 columns", "column=NAME", "a, b"]),

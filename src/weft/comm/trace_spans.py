@@ -76,7 +76,8 @@ def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[floa
     """
     if not own or len(own) != len(theirs):
         raise ValueError(
-            f"Got {len(own)} own rounds and {len(theirs)} from the other side. Pass the same nonzero number of each."
+            f"Cannot estimate the clock offset: len(own) is {len(own)} and len(theirs) is {len(theirs)}. Both must "
+            "list the same barriers, and at least one is required."
         )
     low = max(mine[0] - other[1] for mine, other in zip(own, theirs))
     high = min(mine[1] - other[0] for mine, other in zip(own, theirs))

@@ -95,19 +95,25 @@ def compare(
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     if rounds < 0:
-        raise ConfigError(f"rounds={rounds} is invalid. Use 1 or more, or 0 for up to three rounds within a minute.")
+        raise ConfigError(
+            f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "
+            "automatically."
+        )
     if max_slowdown is not None and not 1 < max_slowdown < float("inf"):
         raise ConfigError(f"max_slowdown={max_slowdown:g} is invalid. Use a factor greater than 1, such as 3.")
     if max_slowdown is not None and seconds is not None:
         raise ConfigError(
-            "max_slowdown has no effect with seconds, because every pattern trains equally long. Remove one of them."
+            "max_slowdown has no effect when seconds is set, because every pattern then trains for the same time. "
+            "Remove one of the two options."
         )
     if workers < 1:
         raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
     entries = parse_entries(patterns, workers)
     if max_slowdown is not None and len(entries) == 1:
-        raise ConfigError("max_slowdown has no effect with a single pattern. Add patterns, or remove it.")
+        raise ConfigError(
+            "max_slowdown has no effect with a single pattern. Add more patterns, or remove max_slowdown."
+        )
     name = task if isinstance(task, str) else type(task).__name__
     options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
     place = trial_environment(network, task, options, workers)
@@ -152,7 +158,7 @@ def length_of(**given: float | None) -> dict[str, float]:
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())
-        raise ConfigError(f"{said} both set the length of training. Use only one of them.")
+        raise ConfigError(f"The length of training is set more than once ({said}). Use only one of these options.")
     for name, value in asked.items():
         if not 0 < value < float("inf"):
             raise ConfigError(f"{name}={value:g} is invalid. Use a positive number.")

@@ -59,8 +59,8 @@ def open_folder(
         )
     if other := next((name for name in [*was, *now] if was.get(name) != now.get(name)), ""):
         raise RunFolderError(
-            f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, but {now.get(other)!r} was "
-            "requested. Choose another --run-dir."
+            f"{str(folder)!r} holds a comparison with different settings: {other!r} was {was.get(other)!r}, but is "
+            f"now {now.get(other)!r}. Repeat the original command to resume, or choose another --run-dir."
         )
     return folder
 

@@ -23,11 +23,13 @@ def parse_target(text: str) -> tuple[str, str, float]:
         number = float(value)
     except ValueError:
         number = math.nan
-    if not equals or not metric or not math.isfinite(number) or direction not in ("", "min", "max"):
-        raise ConfigError(
-            f"--target {text!r} is not of the form METRIC=VALUE. Write accuracy=0.95, or include the direction, as in "
-            "rmse:min=0.2."
-        )
+    example = "Write accuracy=0.95, for example, or rmse:min=0.2 to specify that lower is better."
+    if not equals or not metric:
+        raise ConfigError(f"--target {text!r} is not of the form METRIC=VALUE. {example}")
+    if not math.isfinite(number):
+        raise ConfigError(f"--target {text!r} is invalid, because {value!r} is not a finite number. {example}")
+    if direction not in ("", "min", "max"):
+        raise ConfigError(f"--target {text!r} is invalid, because {direction!r} is neither min nor max. {example}")
     return metric, direction, number
 
 
@@ -50,8 +52,9 @@ def goal_from_target(target: tuple[str, str, float], known: Mapping[str, str]) -
         )
     if direction and known[metric] not in ("", direction):
         raise ConfigError(
-            f"--target {metric}:{direction}={value:g} contradicts the task, which declares {metric}:{known[metric]}. "
-            f"Write {metric}={value:g}, or change the task's metric_goals."
+            f"--target {metric}:{direction}={value:g} contradicts the task, whose metric_goals say that "
+            f"{'lower' if known[metric] == 'min' else 'higher'} is better. Write {metric}={value:g}, or change the "
+            "task's metric_goals."
         )
     return Goal(metric=metric, direction=cast(Direction, direction or known[metric]), value=value, asked=True)
 

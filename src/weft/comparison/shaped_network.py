@@ -31,7 +31,9 @@ def trial_environment(
         return ThisMachine(task, task_options, workers)
     rate = parse_rate(network)
     if workers < 2:
-        raise ConfigError(f"network={network!r} has no effect with a single worker. Use more workers, or remove it.")
+        raise ConfigError(
+            f"network={network!r} has no effect with a single worker. Use more workers, or remove the network option."
+        )
     if reason := why_not():
         return PacedSockets(task, task_options, workers, rate, reason)
     return ShapedNetwork(task, task_options, workers, rate)
@@ -96,8 +98,8 @@ class PacedSockets(ThisMachine):
         self.bytes_per_s = round(bits_per_s(rate) / 8)
         if self.bytes_per_s > MAX_PACING_RATE:
             raise ConfigError(
-                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {describe_rate(rate)}. "
-                "Use 17gbit or less."
+                f"Cannot limit the network to {describe_rate(rate)}. Such a high limit requires virtual hosts, which "
+                f"this machine cannot create ({why}). Use 17gbit or less."
             )
         self.network = f"paced to {describe_rate(rate)} by Weft itself, short messages less ({why})"
 

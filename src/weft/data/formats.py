@@ -134,23 +134,25 @@ class Npy(Format):
         try:
             version = np.lib.format.read_magic(file)
             if version not in ((1, 0), (2, 0)):
-                raise ValueError(f"version {version} is for structured arrays")
+                raise ValueError(
+                    f"it uses version {version[0]}.{version[1]} of the format, but only 1.0 and 2.0 are supported"
+                )
             header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
             shape, by_column, dtype = header(file)
         except ValueError as error:
             raise DataError(f"{path} is not a .npy file that can be streamed: {error}.") from error
         if not shape or by_column or dtype.hasobject or dtype.names:
-            what = "a scalar" if not shape else "in Fortran order" if by_column else f"of dtype {dtype}"
+            what = "is a scalar" if not shape else "is in Fortran order" if by_column else f"has dtype {dtype}"
             raise DataError(
-                f"{path} cannot be streamed because its array is {what}. Save a C-contiguous numeric array with "
-                "np.save(path, np.ascontiguousarray(array))."
+                f"{path} cannot be streamed because its array {what}. Save a C-contiguous numeric array with at least "
+                "one dimension, for example with np.save(path, np.ascontiguousarray(array))."
             )
         begin, row = file.tell(), dtype.itemsize * math.prod(shape[1:])
         if begin + shape[0] * row != size:
             raise DataError(
-                f"{path} is truncated or corrupt. Its header declares {shape[0]} rows of {row} bytes at offset "
-                f"{begin}. That requires {begin + shape[0] * row} bytes in total, but the file has {size} bytes. "
-                "Write the file again."
+                f"{path} is truncated or corrupt. Its header declares {shape[0]} row{'s' * (shape[0] != 1)} of {row} "
+                f"byte{'s' * (row != 1)}. Including the header, the file should have {begin + shape[0] * row} bytes, "
+                f"but it has {size}. Write the file again."
             )
         check_length(row, most, path, "a row")
         counts = _equal_parts(shape[0], max(1, part_bytes // max(row, 1)))
@@ -190,10 +192,14 @@ class Windows(Format):
     encoding: str = RAW
 
     def __post_init__(self) -> None:
-        if not 1 <= self.stride <= self.size:
+        if self.size < 1:
+            raise ConfigError(f"Windows: size={self.size} is invalid. Use 1 or more.")
+        if self.stride < 1:
+            raise ConfigError(f"Windows: stride={self.stride} is invalid. Use a value from 1 to size={self.size}.")
+        if self.stride > self.size:
             raise ConfigError(
-                f"Windows with size={self.size} and stride={self.stride} are invalid. Both must be at least 1, and "
-                "stride must not exceed size, or bytes would be skipped."
+                f"Windows: size={self.size} and stride={self.stride} would skip the bytes between windows. Use a "
+                "stride that does not exceed the size."
             )
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
@@ -232,7 +238,8 @@ class Lines(Format):
     def options(self, given: Mapping[str, str]) -> Format:
         if strange := sorted(set(given) - {"encoding"}):
             raise ConfigError(
-                f"Shards: {strange[0]}= applies only to tables, but these files are lines of text. Remove the option."
+                f"Shards: {strange[0]}= applies only to tables, but these files are read as lines of text. Remove the "
+                "option."
             )
         return replace(self, **given) if given else self
 
@@ -335,11 +342,11 @@ class _Table(Format):
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
         if list(one) != list(other):
-            only = ", ".join(sorted(set(one) ^ set(other))) or "their order"
+            only = ", ".join(sorted(set(one) ^ set(other)))
+            how = f"Only one of the files has {shortened(only)}" if only else "Only the order differs"
             raise DataError(
                 f"The shards have different columns: {paths[0]} has {shortened(', '.join(one))}, but {paths[1]} has "
-                f"{shortened(', '.join(other))} (difference: {shortened(only)}). Write all shards with the same "
-                "columns."
+                f"{shortened(', '.join(other))}. {how}. Write all shards with the same columns in the same order."
             )
         return {name: self.join_types(name, one[name], other[name], paths) for name in one}
 
@@ -651,7 +658,10 @@ def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex) -> None:
 
 
 def _truncated_error(entry: FileIndex) -> DataError:
-    return DataError(f"{entry.path} ended unexpectedly. It had {entry.size} bytes when it was scanned.")
+    return DataError(
+        f"{entry.path} is shorter than the {entry.size} bytes that it had when it was scanned. Restore the original "
+        "file, or start a new run."
+    )
 
 
 BY_SUFFIX: dict[str, Format] = {

@@ -53,7 +53,10 @@ def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[
     """
     world = len(workers.fixed)
     if batch < least * world:
-        raise ValueError(f"A batch of {batch} examples is too small to give {least} to each of {world} ranks.")
+        raise ValueError(
+            f"A global batch size of {batch} is too small for {world} ranks with a local batch size of at least "
+            f"{least}."
+        )
     shares = [least] * world
     costs = list(zip(workers.fixed, workers.per_example, strict=True))
     queue = [(a + (least + 1) * b, r) for r, (a, b) in enumerate(costs)]

@@ -73,8 +73,8 @@ class Partitioner(ABC):
         array = np.asarray(values)
         if array.shape != (n,):
             raise DataError(
-                f"Partition {self.name!r}: {what} have shape {array.shape}, but there are {n} examples. Pass {what} "
-                f"with shape ({n},)."
+                f"Partition {self.name!r}: the {what} have shape {array.shape}, but the dataset has length {n}. Pass "
+                f"{what} with shape ({n},)."
             )
         return np.unique(array, return_inverse=True)[1].astype(np.int64, copy=False)
 
@@ -154,8 +154,9 @@ class ByKey(Partitioner):
         sizes = np.bincount(groups)
         if len(sizes) < shards:
             raise DataError(
-                f"{len(sizes)} distinct keys cannot fill {shards} shards, because each key stays on one shard. Use at "
-                f"most {len(sizes)} shards, or use finer-grained keys."
+                f"Cannot split the data into {shards} shards by key, because it has only {len(sizes)} distinct "
+                f"key{'s' * (len(sizes) != 1)} and all examples with the same key go to the same shard. Use fewer "
+                "shards, or finer-grained keys."
             )
         loads = [(0, shard) for shard in range(shards)]  # a heap
         shard_of_key = np.empty(len(sizes), np.int64)
@@ -264,8 +265,9 @@ class Pathological(Partitioner):
         sizes = np.bincount(groups)
         if shards * self.labels < len(sizes):
             raise DataError(
-                f"{len(sizes)} labels do not fit on {shards} shards with at most labels={self.labels} each. Use "
-                f"labels={-(-len(sizes) // shards)} or {-(-len(sizes) // self.labels)} shards."
+                f"The data has {len(sizes)} distinct labels, which do not fit on {shards} shard{'s' * (shards != 1)} "
+                f"when labels={self.labels} limits the labels per shard. Use labels={-(-len(sizes) // shards)}, or at "
+                f"least {-(-len(sizes) // self.labels)} shards."
             )
         num_pieces = np.ones_like(sizes)  # per label
         for _ in range(min(shards * self.labels, len(groups)) - len(sizes)):
@@ -355,10 +357,12 @@ def check_shards(n: int, shards: int, min_size: int = 1) -> None:
     if shards < 1:
         raise ConfigError(f"Cannot split the data into {shards} shards. Use at least 1.")
     if n < shards * min_size:
-        each = f" of at least {min_size}" if min_size > 1 else ""
+        each = f" of at least {min_size} examples each" if min_size > 1 else ""
         most = n // min_size
-        cure = f"Use at most {most} shards, or add more data" if most else "Add more data"
-        raise DataError(f"{n} examples cannot be split into {shards} shards{each}. {cure}.")
+        cure = f"Use at most {most} shard{'s' * (most != 1)}, or add more data" if most else "Add more data"
+        raise DataError(
+            f"{n} example{'s' * (n != 1)} cannot be split into {shards} shard{'s' * (shards != 1)}{each}. {cure}."
+        )
 
 
 def position_in_group(group: Indices) -> Indices:

@@ -56,7 +56,10 @@ class Sampler:
         if batch < 1:
             raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
         if not 0 <= rank < world:
-            raise ConfigError(f"Rank {rank} is invalid for world size {world}. Ranks range from 0 to world - 1.")
+            raise ConfigError(
+                f"Rank {rank} is invalid for world size {world}. The rank must be at least 0 and less than the world "
+                "size."
+            )
         check_shards(num_examples, world)
         self.num_examples, self.batch, self.rank, self.world, self.seed = num_examples, batch, rank, world, seed
         self.partitioner = partitioner
@@ -136,8 +139,8 @@ class Sampler:
         for what in ("num_examples", "seed", "partition"):
             if state[what] != mine[what]:
                 raise ConfigError(
-                    f"The epoch started with {what}={state[what]!r} and cannot continue with {mine[what]!r}. Resume "
-                    f"with {what}={state[what]!r}, or start a new run."
+                    f"Cannot resume with {what}={mine[what]!r}, because the checkpoint was saved with "
+                    f"{what}={state[what]!r}. Resume with the original value, or start a new run."
                 )
         self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
 
@@ -169,10 +172,12 @@ class Sampler:
 
 
 def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:
-    if len(shares) != world or sum(shares) != batch or min(shares) < 0:
-        raise ValueError(
-            f"The local batch sizes {list(shares)} must be {world} non-negative numbers that add up to {batch}."
-        )
+    if len(shares) != world:
+        raise ValueError(f"Expected one local batch size per rank (world size {world}), but got {list(shares)}.")
+    if sum(shares) != batch:
+        raise ValueError(f"The local batch sizes {list(shares)} must add up to {batch}, the global batch size.")
+    if min(shares) < 0:
+        raise ValueError(f"The local batch sizes {list(shares)} must not be negative.")
     return [0, *accumulate(shares)]
 
 

@@ -45,7 +45,10 @@ class ShardSampler:
         if batch < 1:
             raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
         if not 0 <= rank < world:
-            raise ConfigError(f"Rank {rank} is invalid for world size {world}. Ranks range from 0 to world - 1.")
+            raise ConfigError(
+                f"Rank {rank} is invalid for world size {world}. The rank must be at least 0 and less than the world "
+                "size."
+            )
         self.batch, self.rank, self.world, self.seed = batch, rank, world, seed
         self._shards, self._sizes = index.shards(), index.part_sizes()
         check_enough_shards(index, world)
@@ -83,7 +86,8 @@ class ShardSampler:
 
     def cut(self, shares: Sequence[int]) -> None:
         raise ConfigError(
-            "Local batch sizes cannot be set for a sharded dataset, because they follow the size of each rank's shards."
+            "Local batch sizes cannot be set for a sharded dataset, because each rank's batch size is determined by "
+            "the number of records in its shards."
         )
 
     def owned(self) -> list[int]:
@@ -107,8 +111,9 @@ class ShardSampler:
         for what in ("num_examples", "seed", "partition"):
             if state.get(what) != mine[what]:
                 raise ConfigError(
-                    f"The epoch started with {what}={state.get(what)!r} and cannot continue with {mine[what]!r}. "
-                    "Resume with the same files, split and buffer_mb, or start a new run."
+                    f"Cannot resume with {what}={mine[what]!r}, because the checkpoint was saved with "
+                    f"{what}={state.get(what)!r}. Resume with the same files, seed, split and buffer_mb, or start a "
+                    "new run."
                 )
         self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
 
@@ -216,10 +221,10 @@ def check_enough_shards(index: Index, world: int) -> None:
         return
     files = sum(bool(file.counts) for file in index.files)
     raise DataError(
-        f"{world} workers cannot share {shards} shard{'s' * (shards != 1)} ({files} file{'s' * (files != 1)} with "
-        f"records, split={index.split}), because each shard is read by one worker. Use at most {shards} workers, or "
-        f"create more shards with Shards(..., split={-(-world // files)}) or higher. Parquet files may also need "
-        "smaller row groups."
+        f"{world} workers cannot share {shards} shard{'s' * (shards != 1)}, because each worker needs a shard of its "
+        f"own. The data is in {files} non-empty file{'s' * (files != 1)}, with split={index.split}. Use at most "
+        f"{shards} worker{'s' * (shards != 1)}, or create more shards with Shards(..., split={-(-world // files)}) or "
+        "higher. Parquet files may also need smaller row groups."
     )
 
 

@@ -196,7 +196,8 @@ class Shards:
         assert schema is not None
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
-            raise DataError(f"{_describe_paths(paths)} contain{'s' * (len(paths) == 1)} no records.")
+            others = f", and neither does any other of the {len(paths)} files" if len(paths) > 1 else ""
+            raise DataError(f"{paths[0]} contains no records{others}. Check that the paths point to the right files.")
         return index
 
     def same(self, known: Index) -> Index:
@@ -225,13 +226,14 @@ class Shards:
             for option, said in self._said.items():
                 if (began := recorded_option(file, option)) not in ("", said):
                     raise ConfigError(
-                        f"Shards: the run started reading {file.path} with {option}={began!r}, which cannot be "
-                        f"changed. Remove {option}={said!r}, or start a new run."
+                        f"Shards: {option}={said!r} cannot be used, because the run started reading {file.path} with "
+                        f"{option}={began!r}. Remove the option, or start a new run."
                     )
             if not os.path.exists(file.path):
                 raise DataError(
-                    f"{file.path} no longer exists. It had {file.size} bytes and {sum(file.counts)} records when the "
-                    "run started. Restore the file, or start a new run."
+                    f"{file.path} no longer exists. It had {file.size} bytes and {sum(file.counts)} "
+                    f"record{'s' * (sum(file.counts) != 1)} when the run started. Restore the file, or start a new "
+                    "run."
                 )
         now, then = self.files(), {file.path for file in known.files}
         if added := [path for path in now if path not in then]:
@@ -290,7 +292,7 @@ class Reader:
 
     def __getitem__(self, number: int) -> Any:
         if not 0 <= number < len(self):
-            raise IndexError(f"Record {number} is out of range for {len(self)} records.")
+            raise IndexError(f"Record {number} is out of range for a dataset of length {len(self)}.")
         return self.__getitems__([number])[0]
 
     def __getitems__(self, numbers: Sequence[int]) -> list[Any]:
@@ -364,10 +366,12 @@ def check_files_exist(paths: str) -> None:
 def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:
     stat = os.fstat(file.fileno())
     if (stat.st_size, stat.st_mtime_ns) != (entry.size, entry.mtime_ns):
-        what = f"it now has {stat.st_size} bytes" if stat.st_size != entry.size else "it has been rewritten"
+        what = "its size is the same, but its modification time differs"
+        if stat.st_size != entry.size:
+            what = f"it had {entry.size} bytes, and now has {stat.st_size} bytes"
         raise DataError(
-            f"{entry.path} has changed since it was scanned at the start of the run (it had {entry.size} bytes, and "
-            f"{what}). Restore the original file, or start a new run."
+            f"{entry.path} has changed since the run started: {what}. Restore the original file with its modification "
+            "time, or start a new run."
         )
 
 

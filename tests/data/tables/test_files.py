@@ -209,7 +209,7 @@ def test_a_column_may_be_named_by_the_sign_of_comments(tmp_path: Path, separator
 
 def test_more_words_than_columns_are_no_names(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("Load MW Temp C\n" + "".join(f"{1000 + k}.5 {k}.25\n" for k in range(40)))
-    with pytest.raises(DataError, match=r"line 1 \(Load MW Temp C\) has 4 words for 2 columns.*header=1"):
+    with pytest.raises(DataError, match=r"line 1 \(Load MW Temp C\) .* has 4 words for 2 columns.*header=1"):
         read_column(tmp_path / "t.csv", "Temp", TableOptions(separator=" "))
     assert read_column(tmp_path / "t.csv", "1", TableOptions(separator=" ", header="1"))[0] == 0.25
 
@@ -328,7 +328,7 @@ def test_quotes_escaped_by_backslashes(tmp_path: Path) -> None:
 def test_quotes_escaped_here_and_there_are_refused(tmp_path: Path) -> None:
     r"""Where a value ends with a backslash, "say \"hi\"" can only be a mistake."""
     (tmp_path / "t.csv").write_text('name,x\n"C:\\",1\n"say \\"hi\\"",2\n')
-    with pytest.raises(DataError, match="t.csv: the quoting does not follow RFC 4180 on line 3"):
+    with pytest.raises(DataError, match="t.csv: the quotation marks on line 3 do not follow .*RFC 4180"):
         read(tmp_path / "t.csv")
     (tmp_path / "t.csv").write_text('name,x\n"C:\\",1\n"say ""hi""",2\n')
     assert read(tmp_path / "t.csv")["name"].tolist() == ["C:\\", 'say "hi"']
@@ -498,7 +498,7 @@ DOUBTS = {
         "day,y\n"
         + "".join(f"2024-01-0{k},5\n" for k in range(1, 9))
         + "\nSource: the city,\nTotal,40\nRetrieved in May,\n",
-        "t.csv: the last 3 lines (Source: the city) may be a row of totals or a note. Set footer=3",
+        "t.csv: the last 3 lines (including 'Source: the city') may be totals or notes. Set footer=3",
         {"footer": "3"},
         [f"2024-01-0{k}" for k in range(1, 9)],
     ),
@@ -550,9 +550,9 @@ def test_a_resume_reads_as_the_run_began(tmp_path: Path) -> None:
     path.write_text(table(";", german))
     index = Shards(path).scan()
     assert Shards(path, separator=";").same(index) is index
-    with pytest.raises(ConfigError, match=r"with decimal=',', which cannot be changed. Remove decimal='.'"):
+    with pytest.raises(ConfigError, match=r"decimal='.' cannot be used, .* with decimal=','. Remove the option"):
         Shards(path, decimal=".").same(index)
-    with pytest.raises(ConfigError, match="with encoding='utf-8', which cannot be changed"):
+    with pytest.raises(ConfigError, match="cannot be used, because the run started .* with encoding='utf-8'"):
         Shards(path, encoding="windows-1252").same(index)
 
 

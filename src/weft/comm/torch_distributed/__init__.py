@@ -237,7 +237,7 @@ class TorchDistLink(Link):
         if self._error is not None:
             raise self._error
         if self._closed:
-            raise CommError("This link is closed.")
+            raise CommError(f"Cannot run {op}, because this process group has been closed.")
         self._seq += 1
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
@@ -302,8 +302,15 @@ def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve
         )
     except (RuntimeError, OSError) as error:
         first = str(error).splitlines()[0]
-        doing = "Cannot host a store" if serve else "Cannot connect to a store"
-        raise DeadlineExceeded(f"{doing} at {host}:{port} within {deadline_s:g} s ({first}).") from error
+        if serve:
+            raise DeadlineExceeded(
+                f"Cannot start the rendezvous store at {host}:{port} ({first}). Check that the address belongs to this "
+                "machine and that the port is free."
+            ) from error
+        raise DeadlineExceeded(
+            f"Cannot connect to the rendezvous store at {host}:{port} within {deadline_s:g} s ({first}). Check that "
+            "the process that hosts it is running and reachable."
+        ) from error
     prefixed: Store = dist.PrefixStore(prefix, store)
     return prefixed
 

@@ -259,9 +259,9 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
         line = lines_before(file, part.begin) + data[: max(0, data.find(text.encode()))].count(b"\n") + 1
         num = len(split(text, table.separator))
         raise DataError(
-            f"{table.path}, line {line} has {num} cells, but the table has {len(table.columns)} columns: "
-            f"{shortened(text.strip())!r}. Fix the line, or set separator=, header= or footer= if the layout was "
-            "detected incorrectly."
+            f"{table.path}, line {line} has {num} cell{'s' * (num != 1)}, but the table has {len(table.columns)} "
+            f"column{'s' * (len(table.columns) != 1)}. The line is {shortened(text.strip())!r}. Fix the line, or set "
+            "separator=, header= or footer= if the layout was detected incorrectly."
         )
     if parsed.table.num_rows + parsed.blank != part.lines:
         first = lines_before(file, part.begin) + 1
@@ -290,9 +290,9 @@ def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: Binary
         if all(len(row) == width for row in rows) and (separator == b"\t" or (len(rows) > 2 and _has_numbers(rows))):
             last = lines_before(file, part.begin) + number
             raise DataError(
-                f"{table.path}: lines {last - len(rows) + 1} to {last} each look like a record, but quotes merge them "
-                'into one. Enclose values that contain a quote in quotes, and write the inner quote as "". If the '
-                "lines are one record, save the table as Parquet."
+                f"{table.path}: lines {last - len(rows) + 1} to {last} each look like a record, but quotation marks "
+                "join them into a single record. If a value contains a quotation mark, enclose the value in quotation "
+                'marks and write the inner one as "". If the lines really are one record, save the table as Parquet.'
             )
         rows = []
 
@@ -342,7 +342,10 @@ class TextColumns:
 
         data = part.read(file)
         if len(data) < part.end - part.begin:
-            raise DataError(f"{table.path} ended unexpectedly. It was longer when it was scanned.")
+            raise DataError(
+                f"{table.path} is shorter than it was when it was scanned. Restore the original file, or start a new "
+                "run."
+            )
         quick = {
             name: kind for name, kind in schema.items() if kind not in ("null", "bool?") and kind[0] != ERROR_PREFIX
         }
@@ -352,8 +355,9 @@ class TextColumns:
             records = parse(data, table).table
         if records.num_rows != part.lines:
             raise DataError(
-                f"{table.path}, after record {first}: found {records.num_rows} records, but the scan counted "
-                f"{part.lines}. Start a new run."
+                f"{table.path}: the block that starts at record {first + 1} had {part.lines} "
+                f"record{'s' * (part.lines != 1)} when the file was scanned, but now has {records.num_rows}. The file "
+                "may have changed. Start a new run."
             )
         return cls(records, table, schema, first)
 
@@ -403,6 +407,6 @@ class TextColumns:
 
     def _wrong(self, name: str, row: int, what: str) -> DataError:
         return DataError(
-            f"{self.table.path}, record {self.first + row + 1}: column {name!r} {what}. Fix the value, or specify "
-            f'another type with format=Csv(types={{"{name}": "double"}}) or "string".'
+            f"{self.table.path}, record {self.first + row + 1}: column {name!r} {what}. Fix the value, or read the "
+            f'column as another type, such as "double" or "string", with format=Csv(types={{"{name}": "double"}}).'
         )

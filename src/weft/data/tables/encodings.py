@@ -114,7 +114,9 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
             f"{what} No common legacy encoding fits either, so the text may be corrupt or mix several encodings. Save "
             "the file as UTF-8, or set encoding=."
         )
-    return DataError(f"{what} Save the file as UTF-8, or set its encoding: {', '.join(shown)}.")
+    return DataError(
+        f"{what} Save the file as UTF-8, or set the encoding that decodes this sample correctly: {', '.join(shown)}."
+    )
 
 
 def readings(data: bytes) -> list[tuple[str, str]]:

@@ -143,7 +143,7 @@ def identify(
     if packed:
         head = next(_unpacked(file, path, packed), b"")
     if not head:
-        raise DataError(f"{path} contains an empty file. Check the program that wrote it.")
+        raise DataError(f"{path} is empty after decompression. Check the program that wrote it.")
     found = marked_encoding(head) if encoding == AUTO else unless_utf8(encoding)
     if encoding != AUTO and found and not found.startswith("utf") and is_surely_utf8(head):
         raise ConfigError(f"{path} is UTF-8, and encoding={encoding} would garble its text. Remove the option.")
@@ -253,10 +253,12 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
         for name in archive.namelist()
         if not name.endswith("/") and not name.startswith("__MACOSX/") and not name.split("/")[-1].startswith(".")
     ]
-    if len(names) != 1:
+    if not names:
+        raise DataError(f"The archive {path} contains no data files. Check the program that wrote it.")
+    if len(names) > 1:
         raise DataError(
-            f"{path} contains {len(names)} files ({shortened(', '.join(names))}), but exactly one is required. "
-            "Extract the archive, and pass the files that you need."
+            f"{path} contains {len(names)} files ({shortened(', '.join(names))}), but an archive can be read only if "
+            "it contains exactly one. Extract the archive, and pass the files that you need."
         )
     return names[0]
 
@@ -299,8 +301,8 @@ def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[b
         yield decoder.decode(b"", True).encode(errors=errors)
     except UnicodeError as error:
         raise DataError(
-            f"{path} is not valid {content.encoding} after line {lines + 1} ({error}). Set a different encoding=, or "
-            "save the file as UTF-8."
+            f"{path} cannot be decoded as {content.encoding or 'utf-8'} at or after line {lines + 1} ({error}). Set "
+            "encoding= to the file's actual encoding, or save the file as UTF-8."
         ) from error
 
 

@@ -67,7 +67,8 @@ class TableOptions:
         separator = NAMED.get(self.separator, self.separator)
         if separator != AUTO and (len(separator) != 1 or separator.isalnum() or separator in '"\n\r.'):
             raise ConfigError(
-                f"separator={self.separator!r} is invalid. Use a single character such as ';' or ',', or tab."
+                f"separator={self.separator!r} is invalid. Use 'tab' or a single character such as ';' or ','. "
+                "Letters, digits, periods, double quotes and line breaks are not allowed."
             )
         object.__setattr__(self, "separator", separator)
         if self.decimal not in (AUTO, ".", ","):
@@ -75,7 +76,10 @@ class TableOptions:
         if self.decimal == separator != AUTO:
             raise ConfigError(f"separator and decimal cannot both be {separator!r}. Change one of them.")
         if self.header not in (AUTO, "no") and not (self.header.isdecimal() and int(self.header)):
-            raise ConfigError(f"header={self.header!r} is invalid. Use a line number starting at 1, or header=no.")
+            raise ConfigError(
+                f"header={self.header!r} is invalid. Use the line number of the header (the first line is 1), or "
+                "header=no if the file has no header."
+            )
         if self.footer != AUTO and not self.footer.isdecimal():
             raise ConfigError(
                 f"footer={self.footer!r} is invalid. Use the number of lines to skip at the end of the file, or 0."
@@ -232,9 +236,9 @@ def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, pa
     if header != AUTO:
         return []
     raise DataError(
-        f"{path}, line {row.line} ({shortened(row.text.strip())}) has {len(cells)} words for {len(names)} columns. "
-        f"Quote the names that contain spaces, or set header={row.line} to refer to the columns by index, starting at "
-        "0."
+        f"{path}, line {row.line} ({shortened(row.text.strip())}) looks like a header, but has {len(cells)} words for "
+        f"{len(names)} column{'s' * (len(names) != 1)}. Put quotes around column names that contain spaces, or set "
+        f"header={row.line} and refer to the columns by index, starting at 0."
     )
 
 
@@ -250,9 +254,9 @@ def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
 
 def quoting_error(path: str, first: int, last: int) -> DataError:
     return DataError(
-        f"{path}: the quoting does not follow RFC 4180 "
-        f"{f'somewhere in lines {first} to {last}' if last > first else f'on line {first}'}. Enclose values that "
-        'contain a quote in quotes, and write the inner quote as "".'
+        f"{path}: the quotation marks {f'somewhere in lines {first} to {last}' if last > first else f'on line {first}'}"
+        " do not follow the CSV standard (RFC 4180). If a value contains a quotation mark, enclose the value in "
+        'quotation marks and write the inner one as "".'
     )
 
 
@@ -414,8 +418,8 @@ def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) ->
         return
     raise DataError(
         f"{path}, line {row.line} ({shortened(row.text.strip())}) has {width} values, but the header has {width - 1} "
-        "names. If a number has a decimal comma, quote it or separate the columns with ';'. Otherwise, name all "
-        "columns in the first line."
+        f"name{'s' * (width != 2)}. If a number has a decimal comma, quote it or separate the columns with ';'. "
+        "Otherwise, name all columns in the header."
     )
 
 
@@ -461,11 +465,15 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
         doubtful = text if verdict is None else doubtful
         num_left_out += 1
         end = len(data[:at].rstrip(blank))
+    if doubtful and num_left_out > 1:
+        raise DataError(
+            f"{path}: the last {num_left_out} lines (including {shortened(doubtful)!r}) may be totals or notes. Set "
+            f"footer={num_left_out} to skip them, or footer=0 to keep them."
+        )
     if doubtful:
         raise DataError(
-            f"{path}: {f'the last {num_left_out} lines' if num_left_out > 1 else 'the last line'} "
-            f"({shortened(doubtful)}) may be a row of totals or a note. Set footer={num_left_out} to skip "
-            f"{'them' if num_left_out > 1 else 'it'}, or footer=0 to keep {'them' if num_left_out > 1 else 'it'}."
+            f"{path}: the last line ({shortened(doubtful)}) may be a row of totals or a note. Set footer=1 to skip it, "
+            "or footer=0 to keep it."
         )
     if end == 0 and num_left_out:
         return begin
