@@ -25,7 +25,7 @@ def test_names_what_cannot_be_sent_and_what_to_do(tmp_path: Path) -> None:
     task.rows["base"].close()
     said = str(caught.value)
     assert "Regression.rows['base'] (sqlite3.Connection) and Regression.log[0] (io.BufferedReader)" in said
-    assert "create it in the task's data()" in said
+    assert "Create such objects in the task's data()" in said
 
 
 def test_finds_what_its_methods_use() -> None:

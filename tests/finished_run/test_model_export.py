@@ -124,7 +124,7 @@ def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
 
 def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
     (tmp_path / "mine").write_text("mine")
-    with pytest.raises(ConfigError, match=r"mine' already exists. Pass force \(--force\)"):
+    with pytest.raises(ConfigError, match=r"mine' already exists. Pass --force \(force=True"):
         weft.export(finished, output=tmp_path / "mine")
     assert (tmp_path / "mine").read_text() == "mine"
     assert load_file(weft.export(finished, output=tmp_path / "mine", force=True).path)

@@ -675,7 +675,7 @@ def test_rounds_are_no_steps(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=2), save_every=1)
     (tmp_path / "run" / "result.json").unlink()
     with pytest.raises(
-        Incompatible, match="counts rounds of pattern 'federated', so it cannot be resumed with 'allreduce'"
+        Incompatible, match="cannot be resumed with 'allreduce'.* checkpoint counts rounds. Resume it with 'federated'"
     ):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern="allreduce")
 
@@ -748,10 +748,15 @@ def test_without_a_word_there_are_some_clients(
             "same momentum in all parameter groups",
         ),
         ({"clients": 5, "rounds": 2, "stack": "on"}, {"task": Augmented("plain")}, Incompatible, "not a TensorDataset"),
-        ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "Use at most 2 workers"),
+        ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "Lower --workers to 2 or fewer"),
         ({"rounds": 2, "personal": Personal("tune")}, {"task": Owned("plain")}, TaskError, "def held_out_client_of"),
         ({"rounds": 2}, {"task": Forgotten("plain")}, TaskError, "assigns no validation example to client 'site 4'"),
-        ({"clients": 9, "sample": 4, "rounds": 2, "combine": Combine("krum", f=1)}, {}, ConfigError, "needs 5 clients"),
+        (
+            {"clients": 9, "sample": 4, "rounds": 2, "combine": Combine("krum", f=1)},
+            {},
+            ConfigError,
+            "needs at least 5 clients",
+        ),
         ({"clients": 2, "rounds": 2, "personal": Personal("norms")}, {}, Incompatible, "the model has none"),
         ({"clients": 9, "rounds": 2, "combine": "krum", "stragglers": 0.6}, {}, ConfigError, "will have only 3"),
         ({"clients": 4, "rounds": 2, "stragglers": 0.8}, {}, ConfigError, "could drop all"),

@@ -341,8 +341,8 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
         (Gossip(), {"attack": "lies", "attackers": 1}, "Unknown attack 'lies'"),
         (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "is not supported with rule=adpsgd"),
         (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "is not supported with compress=int8"),
-        (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "is not supported with localsgd"),
-        (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, but the run has 5"),
+        (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "is not supported with pattern 'localsgd'"),
+        (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs at least 7 workers, but the run has 5"),
     ],
 )
 def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str, Any], cause: str) -> None:

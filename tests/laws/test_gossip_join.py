@@ -95,7 +95,7 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
     with run_that_lacks_one(tmp_path, str(key)) as addresses:
         assert len(set(addresses)) == 2
         for address in addresses:
-            with pytest.raises(CommError, match=r"It requires a key file \(--key\)"):
+            with pytest.raises(CommError, match=r"the run requires a key file \(--key\)"):
                 weft.join(address, task=Regression())
             with pytest.raises(CommError, match="requires a different key file"):
                 weft.join(address, task=Regression(), key=str(other))
@@ -160,7 +160,7 @@ def test_where_one_that_joined_listens() -> None:
     assert not printed_by_signpost("", "ps")
     with pytest.raises(ConfigError, match="Refusing to listen on '0.0.0.0'"):
         printed_by_signpost("0.0.0.0")
-    with pytest.raises(Incompatible, match="the run's pattern is 'ps'"):
+    with pytest.raises(Incompatible, match="This run uses the pattern 'ps'"):
         printed_by_signpost("127.0.0.1", "ps")
     with pytest.raises(ConfigError, match="is not a valid address"):
         printed_by_signpost("127.0.0.1:x")

@@ -360,7 +360,7 @@ def test_an_address_where_no_run_is(unused_address: str) -> None:
             marks=[pytest.mark.multiprocess, pytest.mark.smoke],
         ),
         ("ps", {"max_workers": -1}, ConfigError, "max-workers=-1"),
-        ("ps", {"max_workers": 200, "batch": 100}, ConfigError, "smaller than the 200 local batches"),
+        ("ps", {"max_workers": 200, "batch": 100}, ConfigError, "splits the global batch into 200 local batches"),
     ],
 )
 def test_what_cannot_be_is_refused(

@@ -518,11 +518,11 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
         (
             {"pattern": AllReduce(), "pattern_options": {"accumulate": 2}},
             ConfigError,
-            "Set the options on the pattern instance",
+            "Pass the options to the pattern's constructor",
         ),
         ({"pattern": "localsgd", "pattern_options": {"start": "99"}}, ConfigError, "start=99 is not before the end"),
         ({"pattern": "sharded"}, Incompatible, "Use --cluster local"),
-        ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "remove --balance"),
+        ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "Remove --balance"),
     ],
 )
 def test_what_cannot_be_is_refused_and_changes_nothing(

@@ -408,7 +408,7 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
                 "check-equivalence=-1 is invalid. Use an integer of 0 or more",
             ),
             ({"check_equivalence": 5}, ConfigError, "check_equivalence=5 is more than the 4 steps of the run"),
-            ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is invalid. .* from 0 to below 1"),
+            ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is invalid. .* at least 0 and below 1"),
             ({"tolerance": -1e-9}, ConfigError, "tolerance=-1e-09 is invalid"),
             ({"tolerance": math.nan}, ConfigError, "tolerance=nan is invalid"),
             (

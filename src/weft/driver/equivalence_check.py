@@ -94,6 +94,7 @@ def make_room(place: Path, nbytes: int) -> None:
         raise RunFolderError(f"Cannot write {str(place)!r}: {error.strerror}. Choose a writable --run-dir.") from error
     if free < nbytes:
         raise RunFolderError(
-            f"The equivalence check needs {format_bytes(nbytes)} for gradients in {str(place)!r}, but only "
-            f"{format_bytes(free)} are free. Compare fewer steps (--check-equivalence=1), or choose another --run-dir."
+            f"The equivalence check needs {format_bytes(nbytes)} of disk space for gradients in {str(place)!r}, but "
+            f"only {format_bytes(free)} are free. Compare fewer steps (--check-equivalence=1), or choose another "
+            "--run-dir."
         )

@@ -119,8 +119,8 @@ class JoinRedirector:
         config, has_peers = place.job.config, place.link.open_from is not None
         if self.at is not None and not has_peers:
             raise Incompatible(
-                f"--join-at lets others join through a gossip peer, but the run's pattern is {config.pattern!r}. "
-                "Remove the option."
+                "--join-at is supported only when joining a gossip run, where new workers can join through any peer. "
+                f"This run uses the pattern {config.pattern!r}. Remove --join-at."
             )
         if has_peers and self.entrance is None:
             self.run_address = address_text(*to_run.sock.getpeername()[:2])
@@ -173,7 +173,8 @@ class JoinAttempt:
                 return self.stay(pipe, answer, signpost)
         if redirected:
             raise CommError(
-                f"A peer redirected to {self.address}, but that address belongs to another peer, not the run."
+                f"The request to join was redirected to {self.address}, but that address belongs to another peer "
+                "instead of the run's launcher. Use the HOST:PORT that the run printed."
             )
         self.say(f"{self.address} is a peer of the run at {answer.address}.")
         self.address = answer.address
@@ -189,8 +190,8 @@ class JoinAttempt:
             return Pipe(sock, MEMBER_BYTES)
         except CommError as error:
             raise CommError(
-                f"{error.message.removesuffix('.')}. The run has ended, or the address is wrong. A run prints its "
-                "address if it is started with: weft run ... --max-workers N"
+                f"{error.message.removesuffix('.')}. The run has ended, or the address is wrong. A run accepts new "
+                "workers, and prints its address, only if it is started with: weft run ... --max-workers N"
             ) from error
 
     def ask(self, pipe: Pipe) -> Admission | Refusal | Redirect:
@@ -209,7 +210,8 @@ class JoinAttempt:
             detail = f" ({error})" if str(error) else ""
             key = "a different key file" if self.key else "a key file (--key)"
             raise CommError(
-                f"The server at {self.address} closed the connection{detail}. It requires {key}, or is not a Weft run."
+                f"The server at {self.address} closed the connection{detail}. Either the run requires {key}, or the "
+                "server is not a Weft run."
             ) from error
         raise CommError(f"The server at {self.address} did not respond within {CONNECT_S:g} s.")
 
@@ -252,7 +254,8 @@ class JoinAttempt:
         task = make_task_ref(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
             raise ConfigError(
-                f"Cannot join the run at {self.address}: it does not specify where to import its task from."
+                f"Cannot join the run at {self.address}: it does not specify where to import its task from. Pass an "
+                "instance of the task to weft.join(..., task=...)."
             )
         changed: dict[str, Any] = {"task": task}
         if self.threads is not None:
@@ -292,7 +295,9 @@ class JoinAttempt:
 
     def end(self, place: Admission, failure: Failure, was_asked: bool) -> Stay | None:
         if self.interrupts.count > 1:
-            raise Interrupted("Left the run immediately. Other workers take over the unfinished work.")
+            raise Interrupted(
+                "This worker left the run immediately. The other workers will take over its unfinished work."
+            )
         if self.over is not None and self.over.again:
             self.say(f"Joining again, because {self.over.why}.")
             return None

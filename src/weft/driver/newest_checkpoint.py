@@ -52,10 +52,10 @@ def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> 
 def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
     saved = registry.build(found.pattern, found.pattern_options)
     if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
+        saved_unit, new_unit = ("steps", "rounds") if saved.workload.num_clients is None else ("rounds", "steps")
         raise Incompatible(
-            f"The run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, "
-            f"so it cannot be resumed with {now.name!r}. Resume it with {saved.name!r}, or export its model (weft "
-            "export)."
+            f"The run cannot be resumed with {now.name!r}, which counts progress in {new_unit}, because its checkpoint "
+            f"counts {saved_unit}. Resume it with {saved.name!r}, or export its model with `weft export`."
         )
 
 

@@ -82,10 +82,14 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
         registry.build(pattern, options)
         return pattern, dict(options)
     if isinstance(pattern, type):
-        raise ConfigError(f"The pattern is the class {pattern.__name__}. Pass an instance, weft.{pattern.__name__}().")
+        raise ConfigError(
+            f"The pattern must be an instance, but the class {pattern.__name__} was passed. Use "
+            f"weft.{pattern.__name__}() instead."
+        )
     if options:
         raise ConfigError(
-            "pattern_options require a pattern that is given by name. Set the options on the pattern instance instead."
+            "pattern_options can be used only when the pattern is given by name. Pass the options to the pattern's "
+            "constructor instead."
         )
     return pattern.name, registry.options_of(pattern)
 
@@ -123,7 +127,8 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
     if not isinstance(task, str):
         if options:
             raise ConfigError(
-                "task_options require a task that is given by name. Set the options on the task instance instead."
+                "task_options can be used only when the task is given by name. Pass the options to the task's "
+                "constructor instead."
             )
         from weft.task_loading import check_task
 
@@ -142,8 +147,8 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         raise TaskError(f"Task {task!r} has no file or module. Write path/to/file.py:{name} or package.module:{name}.")
     if place == "__main__":
         raise TaskError(
-            f"Workers cannot import the task {task!r}, because they do not run this program. Pass an instance, "
-            f"{name}()."
+            f"Workers cannot import the task {task!r}, because they do not run your main script. Pass an instance "
+            f"instead of the name: {name}()."
         )
     if place.endswith(".py"):
         place = str(check_file(place).resolve())  # the run may be resumed from another directory

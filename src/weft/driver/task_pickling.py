@@ -25,9 +25,9 @@ def pickled(task: Task) -> bytes:
         found = dict(unpicklable_parts(task, who, set()))
         what = " and ".join(f"{name} ({kind_of(value)})" for name, value in list(found.items())[:SHOWN]) or str(error)
     raise TaskError(
-        f"{who} cannot be sent to the workers, because {what} cannot be pickled. Each worker needs its own, so create "
-        "it in the task's data() or model(), or on first use. Alternatively, pass the task by name, as in "
-        f"weft.run('path/to/file.py:{who}'), so that each worker builds it from the file."
+        f"{who} cannot be sent to the workers, because {what} cannot be pickled. Create such objects in the task's "
+        "data() or model(), or on first use, so that each worker has its own. Alternatively, pass the task by name, "
+        f"as in weft.run('path/to/file.py:{who}'), so that each worker builds the task from the file."
     )
 
 

@@ -36,7 +36,7 @@ def call(
         raise error
     if ended.failed:
         failure = failure_of(ended, who)
-        raise MemberFailed(f"The {who} process was lost: {failure.cause}", cause=failure.cause)
+        raise MemberFailed(f"The {who} process exited unexpectedly: {failure.cause}", cause=failure.cause)
     return ask.reply
 
 

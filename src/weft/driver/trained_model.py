@@ -55,8 +55,8 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
                 raise RunFolderError(
-                    f"The run in {str(folder.path)!r} was started with a task instance, which is not saved. Pass it "
-                    "as result.model(task=...)."
+                    f"The run in {str(folder.path)!r} was started with a task instance, which is not saved. Pass the "
+                    "task again with result.model(task=...)."
                 )
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
@@ -82,7 +82,8 @@ def best_step(folder: RunFolder) -> int:
     metric = folder.config().keep_best
     why = f"no evaluation has produced a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
     raise CheckpointError(
-        f"The run {str(folder.path)!r} has no best checkpoint, because {why}. Omit best (--best) to use the latest one."
+        f"The run {str(folder.path)!r} has no best checkpoint, because {why}. Omit --best (best=True in Python) to "
+        "use the latest checkpoint."
     )
 
 

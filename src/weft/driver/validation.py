@@ -44,7 +44,8 @@ def check(config: Config) -> None:
     most = max(MANY_THREADS, os.cpu_count() or 1)
     if config.threads > most:  # with more threads, a step can take minutes
         raise ConfigError(
-            f"threads={config.threads} is too many for {os.cpu_count()} cores. Use at most {most}, or omit the option."
+            f"threads={config.threads} is too many for this machine's CPU count of {os.cpu_count()}. Use at most "
+            f"{most}, or omit the option."
         )
     _at_least("keep", config.keep, 1)
     _at_least("min-workers", config.min_workers, 1)
@@ -84,19 +85,21 @@ def check(config: Config) -> None:
             f"batch={config.batch} is smaller than the number of workers, {shares}. The global batch is split across "
             f"all workers. Use --batch {shares} or more, or fewer workers."
             if shares == config.workers
-            else f"batch={config.batch} is smaller than the {shares} local batches that {config.pattern} splits it "
-            f"into. Use --batch {shares} or more."
+            else (
+                f"batch={config.batch} is too small, because pattern {config.pattern!r} splits the global batch into "
+                f"{shares} local batches. Use --batch {shares} or more."
+            )
         )
     if config.port:
         if not 1 <= config.port <= 65536 - config.workers:
             raise ConfigError(
-                f"port={config.port} is invalid. Worker r listens on port + r, which must be from 1 to 65535. Use 0 "
-                "to pick free ports."
+                f"port={config.port} is invalid. Each worker listens on this port plus its rank, and ports end at "
+                f"65535. Use a port from 1 to {65536 - config.workers}, or 0 to pick free ports."
             )
         if config.link != "tcp":
             raise Incompatible(
-                f"port={config.port} is not supported with link {config.link!r}, which has no ports to set. Add "
-                "--link tcp."
+                f"port={config.port} is supported only with --link tcp, but the link is {config.link!r}. Add --link "
+                "tcp, or remove --port."
             )
     check_collective(config.collective, config.link)
     if not -1 <= config.metrics_port <= 65535:
@@ -105,10 +108,10 @@ def check(config: Config) -> None:
         )
     if config.link == "nccl" and config.device == "cpu":
         raise Incompatible(
-            "Link 'nccl' requires GPUs, but the device is cpu. Use --device cuda, or --link gloo or shm."
+            "--link nccl requires GPUs, but the device is cpu. Use --device cuda, or choose --link gloo or --link shm."
         )
     if config.device == "cuda" and config.link in ("shm", "tcp", "inproc", HIERARCHICAL):
-        raise Incompatible(f"Link {config.link!r} supports only CPU tensors, but the device is cuda. Use --link nccl.")
+        raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
     if config.cluster == "torchrun" and config.restarts:
         raise Incompatible(
             f"restarts={config.restarts} is not supported under torchrun, which handles restarts itself. Use torchrun "
@@ -122,7 +125,8 @@ def check(config: Config) -> None:
     _check_elastic(config)
     if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
-            f"Link {config.link!r} connects workers, but there is only one. Remove --link, or use more workers."
+            f"--link {config.link} selects how workers communicate, but the run has only one worker. Remove --link, "
+            "or use more workers."
         )
     if config.balance == "auto":
         _check_balance(config)
@@ -135,7 +139,10 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
         counts["workers"], counts["max-workers"] = 0, config.max_workers
     if sum(counts.values()) > MAX_PROCESSES:
         named = " and ".join(f"{name}={count}" for name, count in counts.items() if count)
-        raise ConfigError(f"{named} is more than {MAX_PROCESSES} processes, which is the limit for one launcher.")
+        raise ConfigError(
+            f"The run would have {sum(counts.values())} processes ({named}), but one launcher can start at most "
+            f"{MAX_PROCESSES}. Use fewer processes."
+        )
 
 
 def _check_elastic(config: Config) -> None:
@@ -195,18 +202,20 @@ def check_collective(collective: str, transport: str) -> None:
         return
     if transport == "none":
         raise Incompatible(
-            f"Collective {collective!r} needs several workers, but there is only one. Remove --collective, or use "
-            "more workers."
+            f"--collective {collective} selects the all-reduce algorithm, but the run has only one worker. Remove "
+            "--collective, or use more workers."
         )
     raise Incompatible(
-        f"Collective {collective!r} is not supported with link {transport!r}, which has its own all-reduce algorithm. "
-        "Add --link tcp, or remove --collective."
+        f"--collective {collective} is not supported with the {transport!r} backend, which has its own all-reduce "
+        "algorithm. Use --link tcp, or remove --collective."
     )
 
 
 def _check_balance(config: Config) -> None:
     if config.workers == 1:
-        raise Incompatible("--balance auto splits each batch across workers, but there is only one. Remove --balance.")
+        raise Incompatible(
+            "--balance auto splits each batch across workers, but the run has only one worker. Remove --balance."
+        )
     if parse_partitioner(config.partition).fixed:
         raise Incompatible(
             f"--balance auto gives faster workers more of each batch, but partition {config.partition!r} restricts "
@@ -215,16 +224,16 @@ def _check_balance(config: Config) -> None:
     if not registry.PATTERNS[config.pattern].capabilities.supports_balancing:
         can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.supports_balancing)
         raise Incompatible(
-            f"--balance auto is not supported with pattern {config.pattern!r}, because it needs every worker's time "
-            f"at each step. Use --pattern {can}, or remove --balance."
+            f"--balance auto is not supported with pattern {config.pattern!r}, because balancing needs every worker's "
+            f"time for each step. Remove --balance, or use one of these patterns: {can}."
         )
 
 
 def _check_tolerance(tolerance: float, steps: int) -> None:
     if not 0 <= tolerance < 1:
         raise ConfigError(
-            f"tolerance={tolerance} is invalid. It is the largest gradient difference relative to the gradient norm. "
-            "Use a number from 0 to below 1."
+            f"tolerance={tolerance} is invalid. The tolerance is the largest allowed gradient difference, as a "
+            "fraction of the gradient norm. Use a number of at least 0 and below 1."
         )
     if not steps:
         raise Incompatible(f"tolerance={tolerance} applies only to the equivalence check. Add --check-equivalence.")
@@ -242,7 +251,8 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
             name for name, each in registry.PATTERNS.items() if each.capabilities.supports_robust_aggregation
         )
         raise Incompatible(
-            f"attack={config.attack} is not supported with {pattern.name}, which has no robust aggregation. Use {able}."
+            f"attack={config.attack} is not supported with pattern {pattern.name!r}, which has no Byzantine-robust "
+            f"aggregation. Use one of these patterns: {able}."
         )
 
 

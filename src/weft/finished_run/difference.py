@@ -18,7 +18,7 @@ def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
     found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
     if found is None:
         why = "; ".join(skipped) or "none was saved"
-        raise CheckpointError(f"The run {str(run_dir)!r} has no intact checkpoint: {why}.")
+        raise CheckpointError(f"The run {str(run_dir)!r} has no intact checkpoint: {why.removesuffix('.')}.")
     state = found.parts[COMMON_PART]
     assert isinstance(state, dict)
     model = state["model"]

@@ -75,14 +75,15 @@ def export(
     if to not in FORMATS:
         raise UnknownName.of("format", to, FORMATS)
     if best and step is not None:
-        raise ConfigError(f"best and step={step} both select the checkpoint to export. Use only one of them.")
+        raise ConfigError(f"best=True and step={step} both select the checkpoint to export. Use only one of them.")
     folder = RunFolder.open(run_dir)
     path = Path(output) if output is not None else folder.path / f"model{FORMATS[to]}"
     if path.is_dir():
         raise ConfigError(f"output={str(path)!r} is a folder. Pass a file name.")
     if path.exists() and not force:
         raise ConfigError(
-            f"{str(path)!r} already exists. Pass force (--force) to overwrite it, or choose another output."
+            f"{str(path)!r} already exists. Pass --force (force=True in Python) to overwrite it, or choose another "
+            "output path."
         )
     check_model_complete(folder)
     found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)

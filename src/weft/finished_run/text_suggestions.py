@@ -23,8 +23,8 @@ def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:
     suggest = getattr(task, "suggest", None)
     if suggest is None:
         raise Incompatible(
-            f"{type(task).__name__} has no method suggest(model, text). Pass the run of a task that has one, such as "
-            "keyboard."
+            f"{type(task).__name__} has no method suggest(model, text), so it cannot suggest text. Use a run whose "
+            "task defines this method, such as the built-in task 'keyboard'."
         )
     check_model_complete(folder)
     found, _ = pick_checkpoint(folder, None)

@@ -155,7 +155,7 @@ def test_the_table_has_a_row_for_each_link_and_codec() -> None:
 @pytest.mark.parametrize(
     ("task", "options", "workers", "settings", "says"),
     [
-        (None, {}, 1, {}, "A single worker has no link to measure"),
+        (None, {}, 1, {}, "requires at least 2 workers, but there is only one"),
         (None, {"size": "2"}, 2, {}, "without a task. Write weft probe TASK"),
         (None, {}, 2, {"link": "shm"}, "Use --link inproc"),
         (None, {}, 2, {"link": "tpc"}, "Unknown link 'tpc'"),

@@ -93,7 +93,7 @@ def test_who_is_slow_is_late_and_does_not_hold_others() -> None:
 
 def test_devices_that_never_come_in_time_are_not_waited_for_without_end(tmp_path: Path) -> None:
     slow = Devices("phones", example_s=1.0, deadline_s=5.0)
-    with pytest.raises(ConfigError, match="Only 1 of the 2 required clients reported within"):
+    with pytest.raises(ConfigError, match="Only 1 of the 2 required clients returned an update within"):
         next(Fleet(slow, [1, 50, 50, 50], 0, 2, 0, 3).rounds())
     (trace := tmp_path / "trace.csv").write_text("client,from,to\n1,0,9\n2,0,9\n3,0,9\n")
     with pytest.raises(ConfigError, match="of the 1 required clients"):
@@ -119,7 +119,7 @@ def test_traces(tmp_path: Path) -> None:
     assert found == [[0], [0, 1], [1], [0, 1], [0]]  # and again from the beginning
     assert next(fleet.rounds()).seconds >= 0.5 * HOUR_S
     for text, says in {
-        "client,from,to\n0,2,3\n0,1,4\n": "line 3: client 0 has an invalid window from 1 to 4.* previous one .3.",
+        "client,from,to\n0,2,3\n0,1,4\n": "line 3: client 0 has an invalid window from 1 to 4.* previous window .3.",
         "client,from,to\n7,2,3\n": "client 7 does not exist",
         "client,from,to\n0,a,3\n": "line 2",
         "client,from,to\n0,0,1\n\n1,2,\n": "line 4: got client=1, from=2, to=nan",

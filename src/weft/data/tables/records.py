@@ -119,6 +119,6 @@ def line_too_long(where: str, limit: int) -> DataError:
 def check_length(nbytes: int, most: int, path: str, what: str) -> None:
     if nbytes > most:
         raise DataError(
-            f"{path}: {what} takes {nbytes} bytes, but the shuffle buffer allows at most {most}. Increase Shards(..., "
-            f"buffer_mb=...) by a factor of {nbytes / most:.3g}, or write smaller records."
+            f"{path}: {what} takes {nbytes} bytes, but the shuffle buffer allows at most {most} bytes per record. "
+            f"Multiply the buffer_mb argument of Shards by at least {nbytes / most:.3g}, or write smaller records."
         )

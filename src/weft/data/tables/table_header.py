@@ -81,7 +81,8 @@ class _TopRows:
         """Return the header at the given line of the file."""
         if line not in self.lines:
             raise ConfigError(
-                f"header={line} is invalid. That line is blank or is not among the first lines of {self.path}."
+                f"header={line} is invalid. That line of {self.path} is blank, does not exist, or is too far down to "
+                "be a header. Use the line number of the column names, counting from 1."
             )
         at = self.lines.index(line)
         return Header(self._after_units(at + 1) if at + 1 < len(self.cells) else at + 1, self._names(at))

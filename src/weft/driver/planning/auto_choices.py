@@ -271,7 +271,10 @@ PROBED_CODECS = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.0
 def survey(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
     """Measure the links and codecs on the task's gradients, or on 25 MB of matrices if there is no task."""
     if config.workers == 1:
-        raise ConfigError("A single worker has no link to measure. Use --workers 2 or more, or start more processes.")
+        raise ConfigError(
+            "Measuring communication speed requires at least 2 workers, but there is only one. Use --workers 2 or "
+            "more, or start more processes."
+        )
     alone = not (config.task.target or config.task.pickled)
     say("the task" if not alone else "the device")
     entry = "weft.runtime.benchmark:report_default_facts" if alone else "weft.runtime.main:learn_facts"

@@ -75,7 +75,8 @@ def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: 
         return {}
     if steps > total_steps:
         raise ConfigError(
-            f"check_equivalence={steps} is more than the {total_steps} steps of the run. Use at most {total_steps}."
+            f"check_equivalence={steps} is more than the {total_steps} step{'s' * (total_steps != 1)} of the run. Use "
+            f"at most {total_steps}."
         )
     if why := pattern.why_not_equivalent(facts, steps):
         raise Incompatible(f"check_equivalence={steps} is not supported here: {why}.")

@@ -154,8 +154,8 @@ def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     total = pattern.workload.total_updates(facts, config)
     if done > total:
         raise ConfigError(
-            f"The run has already completed {done:,} steps, but these settings end it after {total:,}. Request at "
-            "least as many steps as it has completed."
+            f"The run has already completed {done:,} steps, but these settings end it after {total:,}. Increase the "
+            f"training length to at least {done:,} steps."
         )
     if config.check_equivalence == CHECKED_STEPS > total:  # shorten the default check to the length of the run
         config = msgspec.structs.replace(config, check_equivalence=total)

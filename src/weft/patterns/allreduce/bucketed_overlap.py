@@ -68,8 +68,9 @@ class BucketBuffers(FlatBuffers):
         if number < self.num_sent:
             self.watching = False
             raise TaskError(
-                f"The gradient of {name} was accumulated again after it had been sent, which happens with reentrant "
-                "checkpointing. Use -o overlap=off, or checkpoint with use_reentrant=False."
+                f"The gradient of {name} was accumulated again after it had been sent to the other workers. This "
+                "happens with reentrant activation checkpointing. Use -o overlap=off, or checkpoint with "
+                "use_reentrant=False."
             )
         self.views[name].copy_(p.grad)
         if name in self.arrived:

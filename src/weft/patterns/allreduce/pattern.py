@@ -152,8 +152,9 @@ class AllReduce(Pattern):
         check_clip_norm(self.clip_norm)
         if self.combine.robust and self.compress != NONE:
             raise Incompatible(
-                f"compress={self.compress} sums gradients in transit, but combine={self.combine.rule} needs each "
-                "worker's gradient separately. Use only one of them."
+                f"compress={self.compress} cannot be used with combine={self.combine.rule}. Compression yields only "
+                "the sum of the gradients, but robust aggregation needs each worker's gradient separately. Remove "
+                "one of the two options."
             )
 
     def roles(self, workers: int) -> tuple[Role, ...]:
@@ -164,19 +165,21 @@ class AllReduce(Pattern):
         chosen = self.compress not in (NONE, AUTO)  # for auto, candidates_of picks only codecs that suit the optimizer
         if chosen and facts.optimizer.momentum is None and parse(self.compress).choice.needs_momentum:
             raise Incompatible(
-                f"compress={self.compress} needs to take over the optimizer's momentum, which is not possible with "
-                f"the task's {facts.optimizer.name}: {facts.optimizer.why_no_momentum}. Use topk:RATIO, which works "
-                "with every optimizer."
+                f"compress={self.compress} applies momentum in place of the optimizer, which is not possible with the "
+                f"task's {facts.optimizer.name}: {facts.optimizer.why_no_momentum}. Use compress=topk:RATIO, which "
+                "works with every optimizer."
             )
         if self.combine.robust and config.workers < max(3, self.combine.least):
+            alternative = ", or lower combine.f" if self.combine.f and self.combine.least > 3 else ""
             raise ConfigError(
-                f"combine={self.combine} needs {max(3, self.combine.least)} workers, but the run has "
-                f"{config.workers}. Use more --workers, or a smaller combine.f."
+                f"combine={self.combine} needs at least {max(3, self.combine.least)} workers, but the run has "
+                f"{config.workers}. Increase --workers{alternative}."
             )
         if (self.combine.robust or config.attackers) and (sparse := [p.name for p in facts.params if p.sparse]):
+            option = f"combine={self.combine.rule}" if self.combine.robust else f"attack={config.attack}"
             raise Incompatible(
-                f"combine={self.combine.rule} compares dense gradients, but the gradient of {sparse[0]!r} is sparse. "
-                "Make it dense (sparse=False)."
+                f"{option} requires dense gradients, but the gradient of {sparse[0]!r} is sparse. Create its layer "
+                "with sparse=False."
             )
         check_accumulate(self.accumulate, config.batch, config.workers)
 

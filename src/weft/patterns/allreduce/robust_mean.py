@@ -64,9 +64,9 @@ class RobustMean(GradientAllReduce):
         known = len(sent) - len(believed)
         if len(believed) < self.combine.least_without(known):
             raise TaskError(
-                f"Only {len(believed)} workers sent finite gradients at step {self.replica.step + 1}, but "
-                f"combine={self.combine} needs {self.combine.least_without(known)}. Lower the learning rate, or use "
-                "more --workers."
+                f"Only {len(believed)} of {len(sent)} workers sent finite gradients at step {self.replica.step + 1}. "
+                f"combine={self.combine} needs at least {self.combine.least_without(known)}. Lower the learning rate, "
+                "or increase --workers."
             )
         combined = self.combine(torch.stack(list(believed.values())), known)
         # cancels the correction that the base class applies

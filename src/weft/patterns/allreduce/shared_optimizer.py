@@ -202,8 +202,8 @@ class SharedStepAllReduce(GradientAllReduce):
             if p._version != version or p.data_ptr() != place:
                 raise TaskError(
                     f"{type(self.replica.task).__name__}.{method} wrote to parameter {name!r} or replaced its "
-                    "storage. The other workers on this host read the same memory. Use -o shared_step=off, or write "
-                    "to a copy."
+                    "storage. This is not allowed, because all workers on this host share the parameter's memory. "
+                    "Use -o shared_step=off, or write to a copy."
                 )
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:

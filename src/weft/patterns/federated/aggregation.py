@@ -145,7 +145,8 @@ def combine_robustly(
     known = len(sent) - len(updates)
     if len(updates) < rule.least_without(known):
         raise TaskError(
-            f"Only {len(updates)} clients remain in round {number + 1} after excluding dropped clients and non-finite "
-            f"updates, but combine={rule} needs {rule.least_without(known)}. Sample more clients."
+            f"Round {number + 1} has usable updates from only {len(updates)} client{'s' * (len(updates) != 1)}, "
+            f"because the others dropped out or sent non-finite values. combine={rule} needs at least "
+            f"{rule.least_without(known)}. Sample more clients."
         )
     return rule(torch.stack(list(updates.values())), known)

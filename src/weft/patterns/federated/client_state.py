@@ -83,8 +83,8 @@ class ClientState:
             if error.errno != errno.ENOSPC:
                 raise
             raise WeftError(
-                f"There is no space for the state of {clients} more clients ({size:,} bytes) in "
-                f"{tempfile.gettempdir()}. Free some space, or set TMPDIR to another folder."
+                f"There is no space in {tempfile.gettempdir()} for another {size:,} bytes of client state. Free some "
+                "space, or set TMPDIR to another folder."
             ) from error
         chunk = memoryview(mmap.mmap(self._file.fileno(), size, offset=begin))
         self._free = [chunk[k * self.nbytes : (k + 1) * self.nbytes] for k in range(clients)]

@@ -238,9 +238,9 @@ class Fleet:
                 return Round(sorted(asked[reported].tolist()), begun, at - begun, dict(dropped))
             at += POLL_INTERVAL_S * (not devices.deadline_s)
         raise ConfigError(
-            f"No device reported in round {number + 1} after {ATTEMPTS} attempts. The fastest device takes "
-            f"{self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase devices.deadline_s, "
-            "or use fewer local steps."
+            f"No simulated device returned an update in round {number + 1} after {ATTEMPTS} attempts. The fastest "
+            f"device takes {self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase "
+            "devices.deadline_s, lower devices.leaves, or use fewer local steps."
         )
 
     def _async_rounds(self) -> Iterator[Round]:
@@ -249,11 +249,13 @@ class Fleet:
             begun, rng, reported, dropped = at, keyed(self.seed, "asked", number), dict[int, int](), Counter[str]()
             while len(reported) < self.needed:
                 if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.concurrency):
-                    why = ", ".join(f"{many} were {how}" for how, many in dropped.items())
+                    reasons = {"gone": "disconnected", "late": "missed the deadline"}
+                    why = ", ".join(f"{many} {reasons[how]}" for how, many in dropped.items())
                     raise ConfigError(
-                        f"Only {len(reported)} of the {self.needed} required clients reported within "
-                        f"{format_simulated_time(at - begun)} ({why or 'no other client was available'}). Increase "
-                        "devices.deadline_s or devices.available, or use a smaller buffer."
+                        f"Only {len(reported)} of the {self.needed} required clients returned an update within "
+                        f"{format_simulated_time(at - begun)} of simulated time "
+                        f"({why or 'no other client was available'}). Increase devices.deadline_s or "
+                        "devices.available, or lower the `buffer` option."
                     )
                 if room := self.concurrency - len(busy):
                     there = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
@@ -289,8 +291,8 @@ class Fleet:
             at += POLL_INTERVAL_S
             if at > until:
                 raise ConfigError(
-                    f"A round needs {self.needed} clients, but that many are never available at once. Reduce sample, "
-                    "or increase devices.available."
+                    f"A round needs {self.needed} client{'s' * (self.needed != 1)}, but that many are never available "
+                    "at once. Lower the `sample` option, or increase devices.available."
                 )
         return at
 
@@ -310,8 +312,9 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
         rows = list(read_numbers(path, ("client", "from", "to")))
     except DataError as error:
         raise ConfigError(
-            f"devices.trace: {error.message} A trace has no reader options. If in doubt, save it as UTF-8 with the "
-            "header client,from,to and lines such as 3,0.5,2 (in hours)."
+            f"Cannot read devices.trace: {error.message} Table options such as header= cannot be set for a trace "
+            "file. Save it as a UTF-8 CSV file with the header 'client,from,to' and lines such as '3,0.5,2' (times "
+            "in hours)."
         ) from error
     for line, (number, begin, end) in rows:
         if not number.is_integer() or math.isnan(begin) or math.isnan(end):
@@ -326,10 +329,16 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
             raise ConfigError(
                 f"{path}, line {line}: client {client} does not exist. Use a client from 0 to {clients - 1}."
             )
-        if not last <= begin < end < math.inf:
+        if not begin < end < math.inf:
             raise ConfigError(
-                f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. Each window "
-                f"must start at or after the end of the previous one ({last:g}) and have a finite, positive length."
+                f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. The end time "
+                "must be finite and later than the start time."
+            )
+        if begin < last:
+            earliest = f"the end of the client's previous window ({last:g})" if own else "time 0"
+            raise ConfigError(
+                f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. It must not "
+                f"start before {earliest}."
             )
         own.append((begin * HOUR_S, end * HOUR_S))
     if not found:

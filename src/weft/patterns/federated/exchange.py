@@ -64,8 +64,9 @@ class ClientMean(GradientAllReduce):
     def _check(self, losses: list[float], weights: list[float]) -> None:
         if not sum(weights):
             raise TaskError(
-                f"No client in round {self.replica.step + 1} returned a finite update with a positive weight "
-                "(num_examples). Lower the learning rate, or use fewer local steps."
+                f"No client returned a usable update in round {self.replica.step + 1}. Every update either contained "
+                "NaN or infinity, or had a weight (num_examples) of 0. If training diverged, lower the learning rate "
+                "or use fewer local steps."
             )
         super()._check(losses, weights)
 

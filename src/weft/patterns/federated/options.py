@@ -53,7 +53,8 @@ class Server:
         for name in unused:
             if getattr(self, name) != type(self).__dataclass_fields__[name].default:
                 raise Incompatible(
-                    f"server.{name}={getattr(self, name)} does not apply to {self.rule}. Remove it, or use adam."
+                    f"server.{name}={getattr(self, name)} does not apply to the server optimizer {self.rule!r}. "
+                    "Remove the option, or use server=adam."
                 )
 
     @property

@@ -136,33 +136,40 @@ class Federated(FederatedOptions):
                 f"optimizer: {USE_SCHEDULE}"
             )
         if self.sample > num:
-            raise ConfigError(f"sample={self.sample} exceeds the task's {num} clients. Use at most {num}.")
+            raise ConfigError(
+                f"sample={self.sample} exceeds the task's {num} client{'s' * (num != 1)}. Use at most {num}."
+            )
         if self.buffer > num:
-            raise ConfigError(f"buffer={self.buffer} exceeds the task's {num} clients. Use at most {num}.")
+            raise ConfigError(
+                f"buffer={self.buffer} exceeds the task's {num} client{'s' * (num != 1)}. Use at most {num}."
+            )
         least = self.drawn(num) - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
         if least < 1:
             raise ConfigError(
-                f"stragglers={self.stragglers} could drop all {self.drawn(num)} clients of a round. Lower it, or "
-                "accept partial updates (partial=true)."
+                f"stragglers={self.stragglers} could drop all the clients of a round ({self.drawn(num)} sampled). "
+                "Lower the fraction of stragglers, or accept their partial updates with partial=true."
             )
         if self.devices and self.combine.robust:
             least = min(len(each.clients) for each in first_rounds(self, facts, config))
         if least < self.combine.least:
             raise ConfigError(
-                f"combine={self.combine} needs {self.combine.least} clients per round, but some rounds will have only "
-                f"{least}. Sample more clients, or lower combine.f."
+                f"combine={self.combine} needs at least {self.combine.least} clients per round, but some rounds will "
+                f"have only {least}. Sample more clients, or lower combine.f."
             )
         if config.attackers >= num:
-            raise ConfigError(f"attackers={config.attackers} leaves no honest client among {num}. Use fewer attackers.")
+            raise ConfigError(
+                f"attackers={config.attackers} leaves no honest client. Use fewer attackers than the number of "
+                f"clients ({num})."
+            )
         if config.attackers and (other := next((n for n in ("buffer", "control", "dynamic") if getattr(self, n)), "")):
             raise Incompatible(
-                f"attack={config.attack} is not supported with {other}={getattr(self, other)}, which uses the "
-                "clients' original updates. Remove one of them."
+                f"attack={config.attack} is not supported with {other}={getattr(self, other)}, which would use the "
+                "clients' updates from before the attack is applied. Remove one of the two options."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             raise Incompatible(
-                f"Parameter {sparse[0]!r} has sparse gradients, but clients send dense updates. Make it dense "
-                "(sparse=False)."
+                f"Parameter {sparse[0]!r} has sparse gradients, but federated training supports only dense gradients. "
+                "Create its layer with sparse=False."
             )
         if self.personal.rule != "none" and not facts.federated.evaluated_clients:
             raise TaskError(
@@ -178,8 +185,8 @@ class Federated(FederatedOptions):
             )
         if config.workers > self.drawn(num):
             raise ConfigError(
-                f"There are {config.workers} workers but only {self.drawn(num)} clients per round. Use at most "
-                f"{self.drawn(num)} workers."
+                f"There are {config.workers} workers but only {self.drawn(num)} client{'s' * (self.drawn(num) != 1)} "
+                f"per round, so some workers would be idle. Lower --workers to {self.drawn(num)} or fewer."
             )
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
@@ -380,7 +387,8 @@ class FederatedResolver(OptionResolver[Federated]):
         alone = pattern.why_sequential(facts, pattern.workload.total_updates(facts, config))
         if alone and pattern.stack == "on":
             raise Incompatible(
-                f"stack=on is not supported because {alone}. Remove it to train the clients sequentially."
+                f"stack=on (vectorized training of clients) is not supported because {alone}. Remove the option to "
+                "train the clients sequentially."
             )
         own = (
             {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}

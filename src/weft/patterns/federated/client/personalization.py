@@ -36,13 +36,13 @@ def personal_parameter_names(model: nn.Module, rule: str) -> list[str]:
     own = [name for name in trained if name.rpartition(".")[0] in homes]
     if not own:
         raise Incompatible(
-            "personal=norms keeps the normalization layers on each client, but the model has none. Use head, tune or "
-            "ditto."
+            "personal=norms keeps the normalization layers on each client, but the model has none with trainable "
+            "parameters. Use personal=head, personal=tune or personal=ditto."
         )
     if len(own) == len(trained):
         raise Incompatible(
             f"personal={rule} would keep the whole model on each client, which leaves nothing to train jointly. Use "
-            "tune or ditto."
+            "personal=tune or personal=ditto."
         )
     return own
 
