@@ -344,7 +344,13 @@ DGC = {"compress": "dgc:0.1"}
             "OneCycleLR changes the momentum during the run",
         ),
         (Regression(), "allreduce", DGC | {"clip_norm": 1.0}, Incompatible, "clip_norm would clip the momentum"),
-        (Regression(), "localsgd", {"compress": "dgc:0.1"}, Incompatible, "an averaging round exchanges parameters"),
+        (
+            Regression(),
+            "localsgd",
+            {"compress": "dgc:0.1"},
+            Incompatible,
+            "local SGD averages parameters instead of gradients",
+        ),
         (
             Regression(),
             "localsgd",

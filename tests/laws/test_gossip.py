@@ -48,7 +48,7 @@ def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most
 def test_all_come_to_the_mean_of_all(name: str, peers: int) -> None:
     text = f"{name}:2" if name == "regular" else name
     if name == "torus" and peers in (2, 3):
-        with pytest.raises(ConfigError, match="Use ring"):
+        with pytest.raises(ConfigError, match="Use graph=ring"):
             make_graph(text, peers)
         return
     graph = make_graph(text, peers)
@@ -94,7 +94,10 @@ def test_edges_from_a_file(tmp_path: Path) -> None:
     ("text", "cause"),
     [
         ("0 1\n", "not connected. These peers cannot exchange models with the rest: 2"),
-        ("0 1\n1 2\n2 3\n", r"line 3 refers to peer 3, but there are only 3 peers \(0 to 2\). Use --workers 4"),
+        (
+            "0 1\n1 2\n2 3\n",
+            r"line 3 refers to peer 3, but peers are numbered from 0 and the run has only 3. Use --workers 4",
+        ),
         ("0 1\n1 two\n", "line 2 is not a valid edge: '1 two'"),
         ("0 1 0.5\n", "line 1 is not a valid edge"),
         ("# nothing\n", "contains no edges"),
@@ -119,12 +122,12 @@ def test_files_that_are_no_graph(tmp_path: Path, text: str | None, cause: str) -
         ({"graph": "base:1:2"}, "too many arguments .* Use base:K"),
         ({"graph": "smallworld:4:2"}, "P=2 is invalid"),
         ({"every": 0}, "every=0 is invalid"),
-        ({"rule": "tracking", "every": 2}, "Use rule=atc"),
+        ({"rule": "tracking", "every": 2}, "Use every=1, or rule=atc"),
         ({"clip_norm": -1.0}, "clip_norm=-1.0 is invalid"),
-        ({"compress": "powersgd:2"}, "or all workers at once"),
-        ({"compress": "int8", "rule": "tracking"}, "only works with plain rule=atc"),
-        ({"compress": "qsgd:7"}, "Use qsgd:64 or more"),
-        ({"pull": 0.5}, "pull=0.5 is invalid.* together with compress"),
+        ({"compress": "powersgd:2"}, "must compress its messages independently"),
+        ({"compress": "int8", "rule": "tracking"}, "only works with rule=atc"),
+        ({"compress": "qsgd:7"}, "Use qsgd with 64 or more levels"),
+        ({"pull": 0.5}, "pull=0.5 has no effect without compression"),
     ],
 )
 def test_options_that_no_run_can_have(options: dict[str, Any], cause: str) -> None:
@@ -334,7 +337,7 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
         (
             Gossip(graph="ring", combine=weft.Combine("trimmed", f=2)),
             {},
-            "in the graph ring has only 3, including its own",
+            "With graph=ring, at least one peer has only 3, including its own",
         ),
         (Gossip(), {"attack": "nan"}, "attack=nan and attackers=0 must be set together"),
         (Gossip(), {"attack": "nan", "attackers": 5}, "attackers=5 leaves no honest peer among 5"),

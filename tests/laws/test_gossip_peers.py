@@ -335,7 +335,7 @@ def wait_for(condition: Callable[[], bool]) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("pattern", "workers", "cause"),
-    [(Gossip(), 1, "Start with 2 or more --workers"), (Gossip(graph="file:edges.txt"), 3, "fixes the peers")],
+    [(Gossip(), 1, "Start with 2 or more --workers"), (Gossip(graph="file:edges.txt"), 3, "fixes the set of peers")],
 )
 def test_runs_that_nobody_can_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: Gossip, workers: int, cause: str

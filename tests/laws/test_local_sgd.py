@@ -373,7 +373,7 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
         ({"every": "2.5"}, "every='2.5' of pattern 'localsgd' is invalid. Use int|epoch"),
         ({"every": "2", "start": "14"}, "start=14 is not before the end of the run (14 steps)"),
         ({"every": "2", "start": "-1"}, "start=-1 is invalid"),
-        ({"every": "2", "island": "2"}, "island=2 does not divide the 3 workers"),
+        ({"every": "2", "island": "2"}, "island=2 does not divide the number of workers (3)"),
         ({"every": "2", "island": "0"}, "island=0 is invalid"),
         ({"every": "2", "outer": "dilco"}, "Did you mean 'diloco'"),
         ({"every": "2", "outer": {"lr": "0"}}, "outer.lr=0.0 is invalid"),

@@ -146,7 +146,7 @@ def test_what_several_workers_hold_alike_travels_whole() -> None:
             "mesh",
             {"data": 2, "compress": "auto"},
             Incompatible,
-            "compress=auto is not supported here",
+            "compress=auto is not supported when the model is split",
         ),
         ("mesh", {"data": 2, "compress": "dgc:0.1"}, Incompatible, "Use topk:RATIO, which leaves the momentum"),
         (

@@ -146,7 +146,7 @@ def test_what_cannot_be_is_refused_with_the_cure(
         (
             {"schedule": "zbv"},
             ConfigError,
-            r"schedule=zbv splits the backward pass, which PyTorch cannot do for this model \(in second: .* Use -o schedule=auto, or one of 1f1b",
+            r"schedule=zbv computes input and weight gradients separately, which PyTorch cannot do for this model \(in second: .* Use -o schedule=auto, or one of 1f1b",
         ),
     ],
 )
@@ -160,7 +160,7 @@ def test_options_that_cannot_be() -> None:
         Pipeline(chunks=0)
     with pytest.raises(
         ConfigError,
-        match="Schedule zbv splits the backward pass, .* Choose 1f1b, gpipe, interleaved-1f1b or looped-bfs",
+        match="Schedule zbv computes input and weight gradients separately, .* Choose 1f1b, gpipe, interleaved-1f1b or looped-bfs",
     ):
         Pipeline(chunks=2, schedule="zbv")
     with pytest.raises(Incompatible, match="chunks and trial require a pipeline"):

@@ -461,7 +461,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     # in place
     "a result": (Of(lambda: AddsInPlace(lambda: nn.Linear(6, 6))), P2, 2, TaskError, r"modifies the output of block 'blocks.0' in place \(.*add.*\).*x = x \+ y"),
     "what a block is given": (Of(lambda: Row(InPlace)), P2, 2, TaskError, "modifies the output of block 'blocks.0' in place .relu"),
-    "something shared": (Of(FadesShared), P2, 2, TaskError, "After block 'blocks.0', .* modifies a tensor in place that was created before that block ended"),
+    "something shared": (Of(FadesShared), P2, 2, TaskError, "After block 'blocks.0', .* modifies an earlier tensor in place"),
     "the batch": (Of(ScalesBatch), P2, 2, TaskError, r"modifies its batch in place \(clamp_\)"),
     "a buffer": (Of(KeepsMean), P2, 2, TaskError, "writes to buffer 'seen' .* after the end of block 'blocks.1'.*Give each block its own buffer"),
     # what cannot be in parts
@@ -472,7 +472,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a penalty, in tensors": (Penalised(lambda: Mlp(16)), T2, 2, Incompatible, "The loss must not use parameters directly"),
     "a view": (Of(AddsToView), Sharded(), 2, TaskError, r"block 'blocks.3' of Of's model .*modified in place.*x = x \+ y"),
     "a part of the loss": (Of(KeepsAside), Sharded(), 2, TaskError, "before a gradient reaches the block's output.*Return all results"),
-    "a tie": (WithBlocks(TiedToBlock), Sharded(), 2, TaskError, "shares one parameter between two modules .*'first.weight' and 'blocks.1.linear.weight'.*Put them in one block"),
+    "a tie": (WithBlocks(TiedToBlock), Sharded(), 2, TaskError, "shares one parameter between two modules .*'first.weight' and 'blocks.1.linear.weight'.*Put both modules in the same block"),
     "an optimizer": (Stepped(Row, torch.optim.Adafactor), Sharded(), 2, Incompatible, "Adafactor needs full parameters.*an elementwise optimizer"),
     "an optimizer, in tensors": (Stepped(lambda: Mlp(16), torch.optim.Adafactor), T2, 2, Incompatible, "Adafactor needs full parameters"),
     "an optimizer's notes": (Stepped(Row, KeepsList), P2, 2, Incompatible, "KeepsList stores a list as 'seen' for each parameter.*under its own key"),
@@ -489,7 +489,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a lookup that writes": (MaxNorm(), Sharded(), 2, Incompatible, r"MaxNorm.loss writes to parameter 0.weight \(by its max_norm\), but here each worker holds only a shard"),
     "a lookup that writes, in stages": (MaxNorm(), P2, 2, Incompatible, "MaxNorm.loss writes to parameter 0.weight"),
     "a norm in a pair of a block": (Of(lambda: Row(Normalised)), T2, 2, Incompatible, "blocks.0.up is not split because the code between them needs the full tensor"),
-    "reshard": (Of(Row), Mesh(data=2, reshard=False), 2, Incompatible, "reshard=false .* data=2 shards none. Remove the option"),
+    "reshard": (Of(Row), Mesh(data=2, reshard=False), 2, Incompatible, "reshard=false .* data=2 does not shard any. Remove the option"),
     "a plan that torch cannot": (Planned(lambda: Mlp(16, Centre()), up="column", down="row"), T2, 2, Incompatible, "Planned.tensor_plan cannot be applied"),
     # results
     "dictionary": (Of(lambda: Returns(lambda x, _: {"x": x}, lambda d: d["x"])), P2, 2, Incompatible, "Block 'blocks.0' of Of's model returns a dict, .* Return one of these"),

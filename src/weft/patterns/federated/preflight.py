@@ -20,8 +20,9 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
             group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
         ):
             raise Incompatible(
-                "normalise=True needs the same momentum in all parameter groups, but those of the task's optimizer "
-                "differ. Remove the option, or use the same momentum settings."
+                "normalise=True needs the same momentum in all parameter groups, but the groups of the task's "
+                "optimizer differ in momentum, dampening or nesterov. Use the same settings in every group, or "
+                "remove normalise."
             )
     found = facts.federated
     if pattern.personal.parts:

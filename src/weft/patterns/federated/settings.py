@@ -149,38 +149,40 @@ class FederatedOptions(Pattern):
         if self.buffer and (self.corrects_drift or self.combine.robust):
             other = f"combine={self.combine.rule}" if self.combine.robust else "control" if self.control else "dynamic"
             raise Incompatible(
-                f"buffer={self.buffer} allows stale updates, but {other} assumes that all updates come from the same "
-                "round. Use only one of them."
+                f"buffer={self.buffer} allows stale updates from earlier rounds, but the {other} option assumes that "
+                "all updates come from the same round. Use only one of the two options."
             )
         if self.combine.robust:
             if self.weights == "examples":
                 raise Incompatible(
-                    f"combine={self.combine.rule} weights all clients equally, because a Byzantine client could "
-                    "overstate its number of examples. Remove the weights option."
+                    f"weights=examples is not supported with combine={self.combine.rule}. A robust rule weights all "
+                    "clients equally, because a Byzantine client could overstate its number of examples. Remove the "
+                    "weights option."
                 )
             if other := next((name for name in ("control", "dynamic", "normalise") if getattr(self, name)), ""):
                 raise Incompatible(
-                    f"{other}={getattr(self, other)} trusts every client, which would defeat "
-                    f"combine={self.combine.rule}. Use only one of them."
+                    f"{other}={getattr(self, other)} trusts every client, so a Byzantine client could use it to "
+                    f"bypass the robust aggregation of combine={self.combine.rule}. Use only one of the two options."
                 )
         if self.dynamic and (other := next((n for n in ("prox", "control", "normalise") if getattr(self, n)), "")):
             raise Incompatible(f"dynamic={self.dynamic} already corrects client drift. Remove the {other} option.")
         if self.corrects_drift and self.personal.parts:
             raise Incompatible(
-                f"{'control' if self.control else 'dynamic'} requires all parameters to be shared, but "
-                f"personal={self.personal.rule} keeps some on each client. Use only one of them, or use "
-                "personal=ditto."
+                f"The {'control' if self.control else 'dynamic'} option requires all parameters to be shared, but "
+                f"personal={self.personal.rule} keeps some parameters private to each client. Remove one of the two "
+                "options, or use personal=ditto."
             )
         if self.compress != NONE:
             if self.compress == AUTO or parse(self.compress).name not in STANDALONE_CODECS:
                 raise Incompatible(
-                    f"compress={self.compress} is not supported, because it needs measured links or all clients at "
-                    f"once. Use one of {', '.join(STANDALONE_CODECS)}."
+                    f"compress={self.compress} is not supported in federated training, where each client must "
+                    f"compress its update independently with a fixed codec. Use one of {', '.join(STANDALONE_CODECS)}."
                 )
             if self.corrects_drift:
                 raise Incompatible(
-                    f"{'control' if self.control else 'dynamic'} needs the exact client updates, but "
-                    f"compress={self.compress} alters them. Use only one of them, or use compress_values."
+                    f"The {'control' if self.control else 'dynamic'} option needs the exact client updates, but "
+                    f"compress={self.compress} is lossy. Remove one of the two options. You can still use "
+                    "compress_values to compress the model that clients receive."
                 )
         for name, strength in (("prox", self.prox), ("dynamic", self.dynamic)):
             if not (strength >= 0 and math.isfinite(strength)):

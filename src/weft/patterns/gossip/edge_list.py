@@ -36,14 +36,14 @@ def read_edges(path: Path, n: int) -> list[list[Edge]]:
         ends = [word for word in words if word != ">"]
         if len(ends) != 2 or len(words) != 2 + (words[1] == ">") or not all(end.isdecimal() for end in ends):
             raise ConfigError(
-                f"{path}, line {number} is not a valid edge: {line.strip()[:60]!r}. Write two peers, such as `0 1` or "
-                "`0 > 1`."
+                f"{path}, line {number} is not a valid edge: {line.strip()[:60]!r}. Write two peer numbers, such as "
+                "`0 1` for an undirected edge or `0 > 1` for a directed edge."
             )
         source, target = map(int, ends)
         if absent := [end for end in (source, target) if end >= n]:
             raise ConfigError(
-                f"{path}, line {number} refers to peer {absent[0]}, but there are only {n} peers (0 to {n - 1}). Use "
-                f"--workers {max(source, target) + 1}."
+                f"{path}, line {number} refers to peer {absent[0]}, but peers are numbered from 0 and the run has "
+                f"only {n}. Use --workers {max(source, target) + 1}."
             )
         if source != target:
             rounds[-1].append(Edge(source, target, len(words) == 2))

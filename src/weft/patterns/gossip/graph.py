@@ -264,8 +264,8 @@ def _undirected(spec: Spec, n: int, seed: int) -> Matrix:
         height = _height(n)
         if height == 1:
             raise ConfigError(
-                f"graph='torus' needs a grid, but {n} peers only form a single row. Use ring, or a different number "
-                "of peers."
+                f"graph='torus' needs a grid of at least 2 x 2 peers, but {n} peers can only form a single row. Use "
+                "graph=ring, or a number of workers that is not prime."
             )
         return metropolis(
             networkx.convert_node_labels_to_integers(
@@ -293,8 +293,8 @@ def _regular(n: int, degree: int, seed: int) -> Matrix:
         return metropolis(pairs)
     if n * degree % 2:
         raise ConfigError(
-            f"{n} peers cannot have {degree} neighbors each, because one of the two numbers must be even. Use "
-            f"{degree + 1} neighbors."
+            f"No graph gives each of {n} peers exactly {degree} neighbors, because both numbers are odd. Use "
+            f"{degree + 1} neighbors, or an even number of workers."
         )
     for attempt in range(100):
         graph = networkx.random_regular_graph(degree, n, seed=seed + 7919 * attempt)

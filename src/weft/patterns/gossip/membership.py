@@ -123,7 +123,9 @@ class Membership:
             if is_orphaned:
                 if time.monotonic() > until:
                     raise PeerFailed(
-                        "No peer on the first host came back, and only those peers can save checkpoints.", ()
+                        "The run cannot continue, because all peers on the first host were lost and none came back "
+                        "within --deadline. Only peers on that host can save checkpoints.",
+                        (),
                     )
                 self.endpoint.reach(range(ctx.world))  # a restarted peer does not know this one's address
             self.endpoint.serve(WAIT_S)

@@ -332,7 +332,9 @@ class Mixing(PeriodicExchange):
         confirmations = [Confirmation(*each) for each in all_gather_object(self.link, mine)]
         if len(digests := {each.digest for each in confirmations}) > 1:
             raise CommError(
-                f"Peers hold {len(digests)} different models after the global average: {confirmations}.", ()
+                f"All peers should hold the same model after the global average, but they hold {len(digests)} "
+                f"different models. The peers reported {confirmations}.",
+                (),
             )
         norm = math.fsum(map(_square, self.flat.buffers))
         honest = [

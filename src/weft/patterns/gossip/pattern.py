@@ -170,16 +170,19 @@ class Gossip(Pattern):
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of 1 or more.")
         if self.rule == "tracking" and self.every > 1:
             raise Incompatible(
-                f"rule=tracking must mix at every step, so every={self.every} is not supported. Use rule=atc."
+                f"rule=tracking must exchange models at every step, so every={self.every} is not supported. Use "
+                "every=1, or rule=atc."
             )
         if self.combine.robust and self.rule not in ("atc", "dpsgd"):
             raise Incompatible(
-                f"rule={self.rule} trusts every neighbor, which would defeat combine={self.combine.rule}. Use rule=atc."
+                f"rule={self.rule} trusts every neighbor, so a Byzantine peer could bypass the robust aggregation of "
+                f"combine={self.combine.rule}. Use rule=atc."
             )
         check_clip_norm(self.clip_norm)
         if self.rule == "adpsgd" and self.outer != Outer():
             raise Incompatible(
-                f"outer={self.outer} is applied after each mixing round, but rule=adpsgd has no rounds. Use rule=atc."
+                f"outer={self.outer} is applied after each round of model averaging, but rule=adpsgd has no rounds "
+                "because it is asynchronous. Remove the outer option, or use rule=atc."
             )
         if not 0 <= self.drop < 1:
             raise ConfigError(f"drop={self.drop} is invalid. Use a probability of at least 0 and below 1.")
@@ -188,31 +191,33 @@ class Gossip(Pattern):
         self._check_compress()
 
     def _check_compress(self) -> None:
-        if not 0 <= self.pull <= 1 or (self.pull and self.compress == NONE):
-            raise ConfigError(
-                f"pull={self.pull} is invalid. It must be between 0 and 1, and is only used together with compress."
-            )
+        if not 0 <= self.pull <= 1:
+            raise ConfigError(f"pull={self.pull} is invalid. Use a number from 0 to 1.")
+        if self.pull and self.compress == NONE:
+            raise ConfigError(f"pull={self.pull} has no effect without compression. Set compress, or remove pull.")
         if self.compress == NONE:
             return
         if self.compress == CODEC_AUTO or parse_codec(self.compress).name not in STANDALONE_CODECS:
             raise Incompatible(
-                f"compress={self.compress} is not supported, because it needs measured links or all workers at once. "
-                f"Use one of {', '.join(STANDALONE_CODECS)}."
+                f"compress={self.compress} is not supported with gossip, where each peer must compress its messages "
+                f"independently with a fixed codec. Use one of {', '.join(STANDALONE_CODECS)}."
             )
         if parse_codec(self.compress).arguments.get("levels", MIN_QSGD_LEVELS) < MIN_QSGD_LEVELS:
             raise Incompatible(
-                f"compress={self.compress} is too coarse, because its error can exceed the difference that it "
-                f"encodes. Use qsgd:{MIN_QSGD_LEVELS} or more, int8, or sign."
+                f"compress={self.compress} is too coarse for gossip, because the quantization error can be larger "
+                f"than the update itself. Use qsgd with {MIN_QSGD_LEVELS} or more levels (qsgd:{MIN_QSGD_LEVELS}), "
+                "int8, or sign."
             )
         if self.drop:
             raise Incompatible(
-                f"compress={self.compress} requires every message to arrive, but drop={self.drop} loses some. Remove "
-                "one of them."
+                f"compress={self.compress} requires every message to arrive, but drop={self.drop} simulates message "
+                "loss. Remove one of the two options."
             )
         if self.rule != "atc" or self.combine.robust:
             other = f"combine={self.combine.rule}" if self.combine.robust else f"rule={self.rule}"
             raise Incompatible(
-                f"compress={self.compress} only works with plain rule=atc, not with {other}. Remove one of them."
+                f"compress={self.compress} is not supported with {other}. Compression only works with rule=atc and "
+                "without robust aggregation. Remove one of the two options."
             )
 
     def consensus_step_size(self, spec: CodecSpec) -> float:
@@ -244,10 +249,10 @@ class Gossip(Pattern):
         check_accumulate(self.accumulate, config.batch, config.workers)
         self.check_group(config)
         if config.max_workers and self.roles(config.workers)[0].tolerated is False:
-            why = "a single peer has no graph" if config.workers == 1 else f"graph={self.graph!r} fixes the peers"
+            why = "the run starts with one peer" if config.workers == 1 else "the graph file fixes the set of peers"
             raise ConfigError(
-                f"max-workers={config.max_workers} is not supported, because {why}. Start with 2 or more --workers "
-                "and a built-in graph."
+                f"Peers cannot join this run (--max-workers {config.max_workers}), because {why}. Start with 2 or "
+                "more --workers and a built-in graph."
             )
 
     def check_group(self, config: Config) -> None:
@@ -291,9 +296,9 @@ class Gossip(Pattern):
         fewest = self.graph_of(config.workers, config).fewest
         if fewest < max(3, self.combine.least):
             raise ConfigError(
-                f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers, but a peer in the "
-                f"graph {self.chosen_graph} has only {fewest}, including its own. Use -o graph=complete, more "
-                "--workers, or a smaller combine.f."
+                f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers in each round. With "
+                f"graph={self.chosen_graph}, at least one peer has only {fewest}, including its own. Use -o "
+                "graph=complete, more --workers, or a smaller combine.f."
             )
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:

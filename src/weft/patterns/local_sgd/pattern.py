@@ -124,8 +124,8 @@ class LocalSGD(Pattern):
             spec = parse(self.compress)
             if spec.choice.needs_momentum:
                 raise Incompatible(
-                    f"{spec.name} applies momentum correction to gradients, but an averaging round exchanges "
-                    "parameters. Use topk:RATIO."
+                    f"compress={spec.name} applies momentum correction to gradients, but local SGD averages "
+                    "parameters instead of gradients. Use compress=topk:RATIO."
                 )
             if spec.asks_for_warmup:
                 raise Incompatible(
@@ -134,23 +134,25 @@ class LocalSGD(Pattern):
                 )
         if isinstance(self.within, AllReduce) and self.within.compress != NONE:
             raise Incompatible(
-                f"within.compress={self.within.compress} would compress the fast links inside an island. Compress the "
-                f"averaging rounds instead, with compress={self.within.compress}."
+                f"within.compress={self.within.compress} is not supported, because it would only compress the fast "
+                "connections inside an island (a group of workers that synchronize at every step). Use "
+                f"compress={self.within.compress} to compress the traffic between islands."
             )
         if isinstance(self.within, AllReduce) and self.within.combine.robust:
             raise Incompatible(
-                f"within.combine={self.within.combine.rule} is not supported, because an island trains as a single "
-                "replica. Use --pattern gossip to tolerate Byzantine workers."
+                f"within.combine={self.within.combine.rule} is not supported, because local SGD treats each island (a "
+                "group of workers that synchronize at every step) as one trusted replica. Use --pattern gossip to "
+                "tolerate Byzantine workers."
             )
         if isinstance(self.within, AllReduce) and self.within.shared_step == "on":
             raise Incompatible(
-                "within.shared_step=on is not supported, because workers that train independently cannot share their "
-                "parameters. Remove the option."
+                "within.shared_step=on is not supported with local SGD. It keeps one copy of the parameters in "
+                "shared memory, but workers that train independently need their own copies. Remove the option."
             )
         if isinstance(self.within, AllReduce) and self.within.overlap == "on":
             raise Incompatible(
-                "within.overlap=on is not supported, because overlap gains nothing for an island within a host. "
-                "Remove the option."
+                "within.overlap=on is not supported with local SGD, because overlapping communication with the "
+                "backward pass gains nothing among workers on the same host. Remove the option."
             )
         for name, value, least in (("every", self.every, 1), ("start", self.start, 0), ("island", self.island, 1)):
             if isinstance(value, int) and value < least:
@@ -176,8 +178,8 @@ class LocalSGD(Pattern):
         self.within.check(facts, config)
         if config.workers % self.island:
             raise ConfigError(
-                f"island={self.island} does not divide the {config.workers} workers. All islands must have the same "
-                "size."
+                f"island={self.island} does not divide the number of workers ({config.workers}), so the workers "
+                "cannot form groups of equal size. Change island or --workers."
             )
         total = config.total_steps(facts.train_examples)
         if self.every == "epoch" and facts.train_examples is None:

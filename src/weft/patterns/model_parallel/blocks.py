@@ -32,8 +32,9 @@ def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, n
         return with_own_parameters(model, blocks)
     if apart and (shared := shared_parameter(blocks)):
         raise TaskError(
-            f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]} of {type(task).__name__}, so "
-            f"each would train a separate copy. Merge them into one block, or omit both. For example:\n{EXAMPLE}"
+            f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]}, so each block would train a "
+            f"separate copy. In {type(task).__name__}.blocks, merge them into one block or omit both. For "
+            f"example:\n{EXAMPLE}"
         )
     return blocks
 

@@ -90,11 +90,11 @@ class Layout:
         if workers != self.world == 1:
             axes = ", ".join(f"-o {axis}={workers}" for axis in AXES)
             raise ConfigError(
-                f"No mesh layout was specified for the {workers} workers. Set degrees that multiply to {workers} "
-                f"({axes}, or a combination)."
+                f"No mesh layout was specified for the {workers} workers. Set the mesh axes so that their sizes "
+                f"multiply to {workers} ({axes}, or a combination)."
             )
         if workers != self.world:
             raise ConfigError(
                 f"The layout ({self}) needs {self.world} workers, but the run has {workers}. Use --workers "
-                f"{self.world}, or other degrees."
+                f"{self.world}, or axis sizes that multiply to {workers}."
             )

@@ -107,13 +107,14 @@ class Mesh(SplitPattern):
             check_pipeline_options(self.pipelined, self.accumulate)
         elif self.pipelined._replace(tensor=1) != PipelineOptions() or self.trial != "auto":
             raise Incompatible(
-                "schedule, microbatches, stages_per_worker, chunks and trial require a pipeline. Add -o pipeline=2, "
-                "or remove these options."
+                "The options schedule, microbatches, stages_per_worker, chunks and trial require a pipeline, but "
+                "pipeline=1. Add -o pipeline=2, or remove these options."
             )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
-                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because a stage's blocks "
-                "would be gathered again for every micro-batch. Use data= with pipeline=, or sharded= with tensor=."
+                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because each stage would "
+                "have to all-gather its parameters for every micro-batch. Combine pipeline with the data axis, or "
+                "sharded with the tensor axis."
             )
 
     @property

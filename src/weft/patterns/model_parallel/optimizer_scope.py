@@ -45,9 +45,9 @@ def check_independent_updates(task: Task, model: nn.Module) -> None:
         return
     if any(differs(part[key], whole[key]) for part in parts if part is not None for key in part):
         raise Incompatible(
-            f"{type(optimizer).__name__} uses the gradients of all parameters together (their norm, or a learning "
-            "rate derived from them), but a pipeline worker has only those of its own stages. Clip with -o "
-            "clip_norm=, or use --pattern sharded or allreduce."
+            f"{type(optimizer).__name__} uses the gradients of all parameters together, for example to compute their "
+            "norm or a learning rate. A pipeline worker has only the gradients of its own stages. Clip with -o "
+            "clip_norm=VALUE instead, or use --pattern sharded or allreduce."
         )
 
 

@@ -83,16 +83,17 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
     """
     who = type(task).__name__
     if name := hooked_parameter(model):
-        seen = "each worker holds only a shard of it" if in_parts else "the hook would run for each micro-batch"
+        seen = "each worker holds only a shard of the gradient" if in_parts else "it would run for each micro-batch"
         raise Incompatible(
-            f"Parameter {name!r} of {who}'s model has a gradient hook, but {seen}. Clip with -o clip_norm=, scale "
-            "with a separate learning rate (a parameter group), or use --pattern allreduce."
+            f"Parameter {name!r} of {who}'s model has a gradient hook, which is not supported because {seen}. Clip "
+            "with -o clip_norm=VALUE, scale updates with a parameter group that has its own learning rate, or use "
+            "--pattern allreduce."
         )
     optimizer = task.optimizer(optimizer_parameters(model))
     if has_hooks(optimizer):
         raise Incompatible(
-            f"{who}'s {type(optimizer).__name__} has step hooks, which would see only one worker's part of the "
-            "parameters. Clip with -o clip_norm=, or use --pattern allreduce."
+            f"{who}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one worker "
+            "holds. Clip with -o clip_norm=VALUE instead of a hook, or use --pattern allreduce."
         )
 
 
@@ -171,8 +172,8 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
             if home != unit:
                 raise TaskError(
                     f"{who}'s model shares one parameter between two modules that are gathered at different times: "
-                    f"{name!r} and {last!r}. Put them in one block (see the task's blocks(model)), or use --pattern "
-                    "allreduce, tensor or pipeline."
+                    f"{name!r} and {last!r}. Put both modules in the same block in the task's blocks(model), or use "
+                    "--pattern allreduce, tensor or pipeline."
                 )
     inside: set[str] = set()
     handles = []

@@ -28,7 +28,10 @@ TWO = program("1f1b", 2, 2)
 
 def test_what_cannot_run_is_refused() -> None:
     wrong = {
-        ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1"): "stage 1 computes F for micro-batch 1. It needs F and B, or F, I and W",
+        (
+            "0F0 0F1 0B0 0B1",
+            "1F0 1B0 1F1",
+        ): "stage 1 computes F for micro-batch 1. It needs a forward pass .F. and either a full backward pass",
         ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1I1"): "F, I for micro-batch 1. It needs",
         ("0F0 0F1 0B0", "1F0 1B0 1F1 1B1"): "stage 0 computes F for micro-batch 1",
         ("0F0 0F1 0B0 0B1", "1F0 1B0 1B1 1F1"): "rank 1 would compute 1B1 before 1F1",

@@ -66,7 +66,7 @@ def test_what_does_not_fit_comes_last_and_is_not_taken() -> None:
     assert re.search(r"; gpipe would take .* s but needs 2.52 GB of memory \(limit 1.2 GB\)$", why(ranked))
     with pytest.raises(
         ConfigError,
-        match=r"No schedule fits in 700 MB per rank. The closest is 1f1b, which needs 1.08 GB when partitioned for speed. Use",
+        match=r"No schedule fits in 700 MB per rank. The closest is 1f1b, which needs 1.08 GB when its stages are balanced for speed. Use",
     ):
         best(rank_schedules(BLOCKS, 4, 16, memory_bytes=7e8, schedules=["1f1b", "gpipe"]))
 
@@ -136,7 +136,7 @@ def test_refusals() -> None:
         ConfigError, match=r"7 parts .* cannot fill 8 stages \(2 on each of 4 ranks\). Use at most 3 ranks"
     ):
         rank_schedules(BLOCKS[:7], 4, 16, schedules=["zbv"])
-    with pytest.raises(ConfigError, match="zbv needs 2 stages per rank, but 3 was requested"):
+    with pytest.raises(ConfigError, match="zbv needs 2 stages per rank, but stages_per_rank=.3. was requested"):
         rank_schedules(BLOCKS, 4, 16, schedules=["zbv"], stages_per_rank=[3])
     with pytest.raises(ConfigError, match="Unknown schedule 'pipedream'"):
         rank_schedules(BLOCKS, 4, 16, schedules=["pipedream"])

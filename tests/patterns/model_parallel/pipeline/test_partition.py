@@ -94,9 +94,7 @@ def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     fit = [w for w in ways if max(w["memory"]) <= allowed]
     if not fit:
         least = min(max(w["memory"]) for w in ways)
-        with pytest.raises(
-            ConfigError, match=f"need {least:g} B of memory on the fullest rank with the best partition, but"
-        ):
+        with pytest.raises(ConfigError, match=f"With the best partition, one rank still needs {least:g} B"):
             partition(blocks, stages, memory_bytes=allowed)
         return
     found = partition(blocks, stages, memory_bytes=allowed)
@@ -138,7 +136,7 @@ def test_several_stages_on_a_rank_within_memory(
     ranks = place(*shape)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= allowed]
     if not fit:
-        with pytest.raises(ConfigError, match="with the best partition found"):
+        with pytest.raises(ConfigError, match="With the best partition found"):
             partition(blocks, ranks, memory_bytes=allowed)
         return
     try:
@@ -185,7 +183,7 @@ def test_refusals() -> None:
         partition(even(3), 4)
     with pytest.raises(
         ConfigError,
-        match=r"7 parts .* cannot fill 12 stages \(3 on each of 4 ranks\). Use at most 2 ranks, or at most 1 stage\(s\) per rank, or more",
+        match=r"7 parts .* cannot fill 12 stages \(3 on each of 4 ranks\). Use at most 2 ranks, or at most 1 stage per rank, or more",
     ):
         partition(even(7), place("looped", 4, 3))
     with pytest.raises(ConfigError, match="Every block costs 0 seconds"):
@@ -194,7 +192,7 @@ def test_refusals() -> None:
         partition(even(8), [0, 0, 1, 1])
     with pytest.raises(ConfigError, match="neither looped"):
         partition(even(8), 0)
-    with pytest.raises(ConfigError, match="in_flight has 1 values for 2 stages"):
+    with pytest.raises(ConfigError, match=r"in_flight needs one value per stage \(2\), but its length is 1"):
         partition(even(8), 2, in_flight=[3])
 
 

@@ -108,14 +108,15 @@ def test_from_how_many_microbatches_on_it_is_full() -> None:
 
 def test_refusals() -> None:
     with pytest.raises(
-        ConfigError, match="zbv needs 2 stages per rank, not 3. Use that number, or choose interl.* or interleaved-zb"
+        ConfigError,
+        match="zbv needs 2 stages per rank, not 3. Change the number of stages, or choose interl.* or interleaved-zb",
     ):
         program("zbv", 2, 4, 3)
     with pytest.raises(ConfigError, match="1f1b needs 1 stage per rank, not 2"):
         program("1f1b", 2, 4, 2)
     with pytest.raises(ConfigError, match="looped-bfs needs 2 or more stages per rank, not 1"):
         program("looped-bfs", 2, 4, 1)
-    with pytest.raises(ConfigError, match="needs at least one rank and one micro-batch, not 2 and 0"):
+    with pytest.raises(ConfigError, match="microbatches=0 is invalid"):
         program("gpipe", 2, 0)
     with pytest.raises(ConfigError, match="Placement v needs 2 stages"):
         place("v", 2, 3)

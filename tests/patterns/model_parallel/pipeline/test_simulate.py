@@ -242,7 +242,7 @@ def test_uneven_microbatches() -> None:
 
 def test_refusals() -> None:
     lists, costs = program("gpipe", 2, 2), [even_costs(1)] * 2
-    with pytest.raises(ConfigError, match="1 costs for 2 stages"):
+    with pytest.raises(ConfigError, match=r"one cost per stage \(2\), but got 1"):
         simulate(lists, costs[:1])
     with pytest.raises(ConfigError, match="Use 2 positive numbers, one per micro-batch"):
         simulate(lists, costs, sizes=[1.0])

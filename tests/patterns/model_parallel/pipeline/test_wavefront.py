@@ -101,5 +101,5 @@ def test_the_choice_knows_of_chunks() -> None:
     found = rank_schedules([ONE] * 4, 2, 1, shares=[[0.25] * 4] * 4)
     assert found[0].step_s < 0.7 * whole[0].step_s
     assert not any(one.schedule.splits_backward for one in found)
-    with pytest.raises(ConfigError, match="costs for 2 time chunks instead of 3"):
+    with pytest.raises(ConfigError, match=r"costs per sequence chunk \(3\), but got 2"):
         simulate(program("1f1b", 2, 1, chunks=3), [[ONE] * 2] * 2)

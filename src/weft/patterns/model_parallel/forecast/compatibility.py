@@ -14,7 +14,8 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
     check_autocast(autocast, config.dtype)
     if config.cluster == "inprocess" and config.workers > 1:
         raise Incompatible(
-            f"{pattern} needs one process per worker, because PyTorch's process groups are global. Use --cluster local."
+            f"--pattern {pattern} needs one process per worker, but --cluster inprocess runs all workers in a single "
+            "process. Use --cluster local."
         )
     if facts.device != "cpu":
         raise Incompatible(
@@ -27,8 +28,8 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         )
     if not split.reshard_after_forward and layout.sharded == 1 < config.workers:
         raise Incompatible(
-            f"reshard=false applies to sharded parameters, but {layout} shards none. Remove the option, or add "
-            "workers on the sharded axis."
+            f"reshard=false only applies to sharded parameters, but the layout {layout} does not shard any. Remove "
+            "the option, or use --pattern mesh with -o sharded=2 or more."
         )
     if facts.side_effects.writes_parameter and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
@@ -47,8 +48,9 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         )
     if facts.optimizer.is_random and layout.sharded < config.workers:
         raise Incompatible(
-            f"{facts.optimizer.name} samples random numbers in each step, so the copies of a parameter that {layout} "
-            "keeps on several workers would diverge. Use --pattern sharded, or --pattern allreduce."
+            f"{facts.optimizer.name} samples random numbers in each step. The layout {layout} keeps copies of some "
+            "parameters on several workers, and those copies would diverge. Use --pattern sharded, or --pattern "
+            "allreduce."
         )
     if reassigns := facts.side_effects.moves_parameter or facts.side_effects.reassigns_parameter:
         raise Incompatible(f"{reassigns}, but {pattern} keeps using the original storage: {WRITE_IN_PLACE}")

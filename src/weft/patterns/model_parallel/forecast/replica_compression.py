@@ -34,9 +34,8 @@ def check_codec(compress: str, copies: str, number: int) -> None:
         return
     if compress == AUTO:
         raise Incompatible(
-            "compress=auto is not supported here. It evaluates the link among all workers, but replicas exchange "
-            f"each shard over a separate link. Choose a codec ({', '.join(usages(of_gradients=False))}), or remove "
-            "the option."
+            "compress=auto is not supported when the model is split across workers. Choose a codec explicitly "
+            f"({', '.join(usages(of_gradients=False))}), or remove the option."
         )
     if parse(compress).choice.needs_momentum:
         raise Incompatible(

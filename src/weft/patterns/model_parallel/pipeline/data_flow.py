@@ -104,8 +104,9 @@ class DataFlowTracer(TorchFunctionMode):
             )
         if born is not None and born < now:
             raise TaskError(
-                f"After block {names[now - 1]!r}, {who} modifies a tensor in place that was created before that block "
-                f"ended ({how}). A stage on another worker would not see the change. {OUT_OF_PLACE}"
+                f"After block {names[now - 1]!r}, {who} modifies an earlier tensor in place ({how}). That tensor may "
+                "belong to a previous pipeline stage on another worker, which would not see the change. "
+                f"{OUT_OF_PLACE}"
             )
 
 

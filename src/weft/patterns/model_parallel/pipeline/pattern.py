@@ -91,7 +91,7 @@ class Pipeline(SplitPattern):
         if self.stages not in (None, workers):
             raise ConfigError(
                 f"stages={self.stages} needs {self.stages} workers, but the run has {workers}. Use --workers "
-                f"{self.stages}, -o stages_per_worker= for several stages on each worker, or --pattern mesh -o "
-                f"pipeline={self.stages} with replicas of the model (-o data=)."
+                f"{self.stages}. To run several stages on each worker, use -o stages_per_worker=N instead. To run N "
+                f"replicas of the pipeline, use --pattern mesh -o pipeline={self.stages} -o data=N."
             )
         return Layout(pipeline=workers)

@@ -345,8 +345,8 @@ def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[R
         whole = tuple(name for name in names() if not find(name).splits_backward)
         if among and find(asked.schedule).splits_backward:
             raise ConfigError(
-                f"schedule={asked.schedule} splits the backward pass, which PyTorch cannot do for this model "
-                f"({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(whole)}."
+                f"schedule={asked.schedule} computes input and weight gradients separately, which PyTorch cannot do "
+                f"for this model ({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(whole)}."
             )
         among = among or whole
     return rank_schedules(

@@ -77,9 +77,9 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
         if not torch.allclose(one, other, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
             raise Incompatible(
                 f"{who}.{method} returns {format_value(one)} with the full model but {format_value(other)} in stages. "
-                "Either data passes between blocks other than through their outputs (in a module attribute or a "
-                "list, for example), or it changes between calls. Return that data from the blocks, or use --pattern "
-                "sharded."
+                "Either the blocks exchange data other than through their outputs (in a module attribute or a list, "
+                "for example), or the result depends on state that changes between calls. Return such data from the "
+                "blocks, or use --pattern sharded."
             )
 
 
@@ -96,9 +96,10 @@ def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method
         except Exception as error:  # the task's code can raise anything on the meta device
             after = f"begins after block {staged.names[item - 1]!r}" if item else f"ends with block {staged.names[0]!r}"
             raise Incompatible(
-                f"{type(staged.task).__name__}.{method} cannot run as a stage that {after}. The code of other stages "
-                f"runs there on the meta device, without values, and it raised {type(error).__name__}: "
-                f"{str(error).strip().partition(chr(10))[0][:300]}. Change that code, or use --pattern sharded."
+                f"{type(staged.task).__name__}.{method} cannot run as a stage that {after}. Each pipeline stage runs "
+                "the code of the other stages on the meta device, where tensors have no values. That raised "
+                f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0][:300]}. Change that code so that "
+                "it does not read tensor values, or use --pattern sharded."
             ) from error
     return made
 

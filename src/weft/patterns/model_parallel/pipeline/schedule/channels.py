@@ -164,15 +164,18 @@ def _check_counts(program: Program) -> None:
             elif kind != "F" and (m + 1) % program.chunks and Action(stage, kind, m + 1) not in done:
                 wrong = f"before {stage}{kind}{m + 1}, which produces the gradient of its time chunk's final state"
             if wrong:
-                raise ConfigError(f"{program.schedule}: rank {rank} would compute {action} {wrong}.")
+                raise ConfigError(
+                    f"Schedule {program.schedule} is invalid: rank {rank} would compute {action} {wrong}."
+                )
             done.add(action)
     for stage in range(program.stages):
         for m in range(program.pieces):
             kinds = "".join(kind for kind in "FBIW" if Action(stage, kind, m) in done)  # type: ignore[arg-type]
             if kinds not in ("FB", "FIW"):
                 raise ConfigError(
-                    f"{program.schedule}: stage {stage} computes {', '.join(kinds) or 'nothing'} for micro-batch {m}. "
-                    "It needs F and B, or F, I and W."
+                    f"Schedule {program.schedule} is incomplete: stage {stage} computes "
+                    f"{', '.join(kinds) or 'nothing'} for micro-batch {m}. It needs a forward pass (F) and either a "
+                    "full backward pass (B) or a split one (I and W)."
                 )
 
 

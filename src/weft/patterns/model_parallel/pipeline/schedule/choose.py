@@ -97,8 +97,8 @@ def rank_schedules(
     wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
     if not wanted:
         raise ConfigError(
-            f"{among[0].name} needs {among[0].stage_count_text}, but "
-            f"{', '.join(map(str, stages_per_rank)) or 'nothing'} was requested."
+            f"Schedule {among[0].name} needs {among[0].stage_count_text}, but stages_per_rank={list(stages_per_rank)} "
+            "was requested."
         )
     possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
     if not possible:
@@ -133,8 +133,8 @@ def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
         least = min(ranked, key=lambda one: max(one.memory_bytes))
         raise ConfigError(
             f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
-            f"needs {format_size(max(least.memory_bytes))} when partitioned for speed. Use more ranks, or smaller "
-            "micro-batches."
+            f"needs {format_size(max(least.memory_bytes))} when its stages are balanced for speed. Use more ranks, or "
+            "smaller micro-batches."
         )
     quickest = min(one.step_s for one in able)
     return min((one for one in able if one.step_s <= quickest * (1 + TIE)), key=lambda one: one.simplicity)

@@ -69,9 +69,12 @@ def partition(
     per_rank = len(ranks) // num_ranks if ranks else 0
     looped = bool(ranks) and ranks == place("looped", num_ranks, per_rank)
     if not looped and not (per_rank == 2 and ranks == place("v", num_ranks, 2)):
-        raise ConfigError(f"placement={list(ranks)} is neither looped (0 1 2 0 1 2) nor a V (0 1 2 2 1 0).")
+        raise ConfigError(
+            f"placement={list(ranks)} is neither looped (such as [0, 1, 2, 0, 1, 2]) nor a V (such as [0, 1, 2, 2, 1, "
+            "0]). Use one of these two forms."
+        )
     if len(held) != len(ranks):
-        raise ConfigError(f"in_flight has {len(held)} values for {len(ranks)} stages. Pass one per stage.")
+        raise ConfigError(f"in_flight needs one value per stage ({len(ranks)}), but its length is {len(held)}.")
     if len(blocks) < len(ranks):
         raise ConfigError(_too_few(len(blocks), num_ranks, per_rank))
 
@@ -89,9 +92,9 @@ def partition(
     memory = table.memory_by_rank(cuts)
     if max(memory) > memory_bytes:
         raise ConfigError(
-            f"{len(ranks)} stages on {num_ranks} ranks need {format_size(max(memory))} of memory on the fullest rank "
-            f"with the best partition{' found' if moved else ''}, but the limit is {format_size(memory_bytes)}. Use "
-            "more ranks, or smaller micro-batches."
+            f"The model does not fit in {format_size(memory_bytes)} per rank. With the best "
+            f"partition{' found' if moved else ''}, one rank still needs {format_size(max(memory))}. Use more than "
+            f"{num_ranks} rank{'s' * (num_ranks != 1)}, or smaller micro-batches."
         )
     return Partition(
         stages=tuple(range(begin, end) for begin, end in pairwise(cuts)),
@@ -106,7 +109,8 @@ def partition(
 
 def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
     cures = [f"at most {(most := blocks // per_rank)} rank{'s' * (most != 1)}"] if blocks >= per_rank else []
-    cures += [f"at most {blocks // ranks} stage(s) per rank"] if per_rank > 1 and blocks >= ranks else []
+    fit = blocks // ranks
+    cures += [f"at most {fit} stage{'s' * (fit != 1)} per rank"] if per_rank > 1 and fit else []
     cures += ["more and smaller blocks in the task's blocks(model)"]
     each = f" ({per_rank} on each of {ranks} ranks)" if per_rank > 1 else ""
     return (

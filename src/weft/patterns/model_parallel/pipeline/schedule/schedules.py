@@ -349,7 +349,11 @@ class Schedule:
         per_rank = asked or self.least_stages
         if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
-            remedy = f"Use that number, or choose {_or(others)}" if others else f"Use at least {self.least_stages}"
+            remedy = (
+                f"Change the number of stages, or choose {_or(others)}"
+                if others
+                else f"Use at least {self.least_stages}"
+            )
             raise ConfigError(f"Schedule {self.name} needs {self.stage_count_text}, not {per_rank}. {remedy}.")
         return per_rank
 
@@ -494,15 +498,16 @@ def program(
     count and the extra ones are dropped, which cannot cause a deadlock.
     """
     spec = schedule if isinstance(schedule, Schedule) else find(schedule)
-    if ranks < 1 or microbatches < 1:
-        raise ConfigError(f"A pipeline needs at least one rank and one micro-batch, not {ranks} and {microbatches}.")
+    for name, value in (("ranks", ranks), ("microbatches", microbatches)):
+        if value < 1:
+            raise ConfigError(f"{name}={value} is invalid. Use an integer of 1 or more.")
     if chunks < 1:
         raise ConfigError(f"chunks={chunks} is invalid. Use 1 (the whole sequence at once) or more.")
     if chunks > 1 and spec.splits_backward:
         whole_ones = [other.name for other in SCHEDULES if not other.splits_backward]
         raise ConfigError(
-            f"Schedule {spec.name} splits the backward pass, which is not supported with time chunks "
-            f"(chunks={chunks}). Choose {_or(whole_ones)}."
+            f"Schedule {spec.name} computes input and weight gradients separately, which is not supported when "
+            f"sequences are split into chunks (chunks={chunks}). Choose {_or(whole_ones)}."
         )
     per_rank = spec.stages_per_rank(stages_per_rank)
     whole = spec.whole(ranks, microbatches)

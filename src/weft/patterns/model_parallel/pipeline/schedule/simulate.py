@@ -239,12 +239,10 @@ def _check(
     validate(program)
     chunked = costs_by_chunk(program, costs)
     if len(chunked) != program.chunks:
-        raise ConfigError(
-            f"Got costs for {len(chunked)} time chunks instead of {program.chunks}. Pass costs for each chunk."
-        )
+        raise ConfigError(f"Expected one list of costs per sequence chunk ({program.chunks}), but got {len(chunked)}.")
     for stages in chunked:
         if len(stages) != program.stages:
-            raise ConfigError(f"Got {len(stages)} costs for {program.stages} stages. Pass one per stage.")
+            raise ConfigError(f"Expected one cost per stage ({program.stages}), but got {len(stages)}.")
     if len(sizes) != program.microbatches or not all(size > 0 and math.isfinite(size) for size in sizes):
         raise ConfigError(
             f"sizes={list(sizes)} is invalid. Use {program.microbatches} positive numbers, one per micro-batch."
@@ -261,7 +259,7 @@ def _check(
     if missing:
         raise ConfigError(
             f"No link speed was given from rank {missing[0][0]} to {missing[0][1]}, but {program.schedule} uses that "
-            "channel."
+            f"connection. Add an entry for {tuple(missing[0])} to `link`."
         )
     for speed in speeds:
         if not (speed.latency_s >= 0 and speed.bytes_per_s > 0 and math.isfinite(speed.latency_s)):
