@@ -75,7 +75,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"pattern_options": {"accumulate": 0}}, ConfigError, ["accumulate=0", "1"]),
         ({"pattern_options": {"clip_norm": -1.0}}, ConfigError, ["clip_norm=-1.0", "positive"]),
         ({"pattern_options": {"autocast": "fp8"}}, ConfigError, ["autocast='fp8'", "none", "bf16"]),
-        ({"pattern_options": {"accumulate": 40}}, ConfigError, ["accumulate=40", "24 examples"]),
+        ({"pattern_options": {"accumulate": 40}}, ConfigError, ["accumulate=40", "local batch size of 24"]),
         ({"pattern_options": {"autocast": "bf16"}, "dtype": "float64"}, Incompatible, ["bf16", "float64"]),
         ({"task": "digits-mlp", "task_options": {"hiden": 3}}, UnknownName, ["'hiden'", "'hidden'"]),
         ({"task": "digits-mlp", "task_options": {"hidden": 0}}, ConfigError, ["hidden", "0"]),
@@ -112,7 +112,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             Incompatible,
             ["'contiguous'", "own shard", "--partition shuffle"],
         ),
-        ({"workers": 250, "batch": 250}, DataError, ["250 workers", "211"]),
+        ({"workers": 250, "batch": 250}, DataError, ["workers (250)", "examples (211)"]),
         ({"batch": 500}, ConfigError, ["Batch size 500", "211"]),
     ],
 )

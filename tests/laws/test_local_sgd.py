@@ -382,7 +382,7 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
         ({"every": "2", "outer": {"kind": "diloco", "rate": "1"}}, "rate"),
         ({"every": "2", "within": "rumour"}, "Unknown pattern 'rumour'"),
         ({"every": "2", "within": {"clip_norm": "-1"}}, "clip_norm=-1.0 is invalid"),
-        ({"every": "2", "within": {"accumulate": "99"}}, "accumulate=99 is too large"),
+        ({"every": "2", "within": {"accumulate": "99"}}, "accumulate=99 is larger than the local batch"),
     ],
 )
 def test_bad_options_are_refused_before_any_worker_starts(tmp_path: Path, options: dict[str, Any], says: str) -> None:

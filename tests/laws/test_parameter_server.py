@@ -505,7 +505,7 @@ class Broad(Regression):
 
 @pytest.mark.parametrize("compress", ["powersgd:4", "dgc:0.1"])
 def test_what_one_worker_cannot_encode_alone_is_refused(compress: str) -> None:
-    with pytest.raises(Incompatible, match="all workers at once.*int8"):
+    with pytest.raises(Incompatible, match="compresses its gradient independently.*int8"):
         ParameterServer(compress=compress)
 
 
@@ -748,7 +748,7 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
         (ParameterServer(), {"trace": True}, "--trace"),
         (ParameterServer(), {"check_equivalence": 1}, "--check-equivalence"),
         (ParameterServer(), {"faults": [weft_testing.skip(rank=0, step=1)]}, "Fault 'skip'"),
-        (ParameterServer(), {"faults": [weft_testing.throttle(0, 10**6)]}, "Fault 'throttle'.*'auto'.*--link tcp"),
+        (ParameterServer(), {"faults": [weft_testing.throttle(0, 10**6)]}, "Fault 'throttle'.*--link auto.*--link tcp"),
         pytest.param(
             ParameterServer(),
             {"faults": [weft_testing.throttle(2, 10**6)], "link": "shm", "cluster": "local"},

@@ -179,7 +179,7 @@ def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) 
     ("name", "case", "cause"),
     [
         *((name, "buffers later", "first to write to buffer") for name in ("gossip", "ps", "federated")),
-        *((name, "average", "weight average") for name in ("localsgd", "gossip", "ps", "federated")),
+        *((name, "average", "average of the weights") for name in ("localsgd", "gossip", "ps", "federated")),
         pytest.param("pipeline", "buffers later", "first to write to buffer", marks=pytest.mark.multiprocess),
         pytest.param("pipeline", "frozen later", "freezes parameter", marks=pytest.mark.multiprocess),
         pytest.param("sharded", "thawed", "freezes parameter", marks=pytest.mark.multiprocess),

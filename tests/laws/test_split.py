@@ -109,7 +109,11 @@ def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layou
 @pytest.mark.parametrize(
     ("settings", "kind", "says"),
     [
-        ({"pattern": Sharded(replicas=2)}, ConfigError, "replicas=2 does not divide 3 workers. Use one of 1, 3."),
+        (
+            {"pattern": Sharded(replicas=2)},
+            ConfigError,
+            "replicas=2 does not divide the number of workers .3.. Use one of 1, 3.",
+        ),
         ({"cluster": "inprocess"}, Incompatible, "needs one process per worker"),
     ],
 )

@@ -309,7 +309,7 @@ def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path,
         (Counting(90), {"epochs": 2}, ConfigError, ["Counting has no length", "--steps", "__len__"]),
         (Counting(0), {"steps": 2}, DataError, ["Counting yields no examples"]),
         (Counting(8), {"steps": 2}, ConfigError, ["Batch size 10", "8 examples", "--batch 8"]),
-        (Counting(2), {"steps": 2, "workers": 4}, DataError, ["4 workers", "2 training examples"]),
+        (Counting(2), {"steps": 2, "workers": 4}, DataError, ["workers (4)", "fewer examples (2)"]),
         (
             Counting(5, 90),
             {"epochs": 2},
@@ -373,7 +373,7 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
 
     no(DataError, "3 workers", "2 shards", "split=2", task=Given(shards([20, 20])), workers=3)
     no(ConfigError, "Batch size 50", "40 examples", task=Given(shards([20, 20])), batch=50)
-    no(Incompatible, "'by-key'", "shards", task=Given(shards([20, 20])), partition="by-key")
+    no(Incompatible, "'by-key'", "Shards dataset", task=Given(shards([20, 20])), partition="by-key")
     no(DataError, "contains no records", task=Given(shards([0])))
     both = Given(shards([20], batch_transform=torch.tensor), collate=torch.stack)
     no(TaskError, "collate", "batch_transform", task=both)

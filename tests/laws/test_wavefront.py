@@ -124,7 +124,7 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
             f"chunks={TIME + 1} is more than the {TIME} time steps .* Use at most -o chunks={TIME}",
         ),
         (Reversed, 4, TaskError, "computes a different result in time chunks"),
-        (Positions, 4, TaskError, "cannot run in time chunks from block 'first' to 'second': The size of tensor"),
+        (Positions, 4, TaskError, "cannot run in time chunks.* block 'first' to 'second'.*: The size of tensor"),
     ],
 )
 def test_what_cannot_be_is_refused_with_the_cure(

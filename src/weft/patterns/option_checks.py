@@ -17,8 +17,8 @@ def check_accumulate(accumulate: int, batch: int, shares: int) -> None:
     """Raise ConfigError if a local batch is too small to split into ``accumulate`` micro-batches."""
     if accumulate > (share := batch // shares):
         raise ConfigError(
-            f"accumulate={accumulate} is too large for a local batch of {share} examples (batch {batch} split into "
-            f"{shares} parts). Use a larger --batch, or set accumulate to at most {share}."
+            f"accumulate={accumulate} is larger than the local batch size of {share} (the global batch of {batch} "
+            f"divided by {shares}). Use a larger --batch, or set accumulate to at most {share}."
         )
 
 

@@ -437,7 +437,11 @@ class Freezes(Regression):
 @pytest.mark.parametrize(
     ("task", "pattern", "said"),
     [
-        (ChangedInPlace(), "allreduce", r"modified by an in-place operation\nThe operation is in\n.*test_loss\.py"),
+        (
+            ChangedInPlace(),
+            "allreduce",
+            r"modified by an in-place operation.*\nThe failing operation was called from:\n.*test_loss\.py",
+        ),
         (NeedsClosure(), "allreduce", "Sharpness, whose step needs a closure"),
         (GoesByRate(), "ps", r"needs self.own, which its optimizer\(\) or schedule\(\) sets"),
     ],

@@ -74,8 +74,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(
-                f"sequence=true needs blocks after which activations are gathered, but {type(task).__name__}'s model "
-                "has none. Define blocks(model) on the task, or remove sequence=true."
+                "sequence=true needs a model that is divided into blocks, such as transformer layers, but "
+                f"{type(task).__name__}'s model has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
         by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None

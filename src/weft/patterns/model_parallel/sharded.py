@@ -77,7 +77,8 @@ class Sharded(SplitPattern):
         if workers % self.replicas:
             fit = [n for n in range(1, workers + 1) if workers % n == 0]
             raise ConfigError(
-                f"replicas={self.replicas} does not divide {workers} workers. Use one of {', '.join(map(str, fit))}."
+                f"replicas={self.replicas} does not divide the number of workers ({workers}). Use one of "
+                f"{', '.join(map(str, fit))}."
             )
         return Layout(data=self.replicas, sharded=workers // self.replicas)
 

@@ -39,8 +39,9 @@ class EmbeddingLookup:
             if isinstance(module, nn.Embedding | nn.EmbeddingBag) and id(module.weight) in names:
                 if module.max_norm is not None:
                     raise TaskError(
-                        f"{names[id(module.weight)]!r} has max_norm={module.max_norm}, which modifies rows that are "
-                        "stored on the servers. Remove max_norm."
+                        f"Sparse embedding {names[id(module.weight)]!r} has max_norm={module.max_norm}, which "
+                        "renormalizes rows in place on the worker. The parameter servers store those rows and would "
+                        "not see the change. Remove max_norm."
                     )
                 module.register_forward_pre_hook(partial(self._before, names[id(module.weight)]), with_kwargs=True)
 

@@ -169,7 +169,8 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, ServerStatus], 
     if empty := [shard for shard, chain in enumerate(chains) if not chain]:
         gone = tuple(sorted(set(base.chains[empty[0]]) - told.keys())) or tuple(base.chains[empty[0]])
         names = ", ".join(map(str, gone))
-        raise PeerLost(f"No replica of parameter shard {empty[0]} is left. Server {names} held it and is gone.", gone)
+        holders = f"Server {names} held it and is" if len(gone) == 1 else f"Servers {names} held it and are"
+        raise PeerLost(f"No replica of parameter shard {empty[0]} is left. {holders} gone.", gone)
     copies = list(valid.values())
     top = max(max(c.version, c.joined) for c in copies)
     if any(top not in (c.version, c.joined) for c in copies):

@@ -385,4 +385,4 @@ def decode(data: bytes) -> Any:
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CommError(f"a message does not match the schema: {error}") from error
+        raise CommError(f"Received a parameter server message that does not match the schema: {error}.") from error

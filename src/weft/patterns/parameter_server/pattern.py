@@ -132,15 +132,16 @@ class ParameterServer(ParameterServerOptions):
         shares = self.workload.num_local_batches(config.workers)
         if self.backup_workers >= shares:
             raise ConfigError(
-                f"backup_workers={self.backup_workers} would drop all {shares} local batches. Use at most {shares - 1}."
+                f"backup_workers={self.backup_workers} would drop every local batch, because each step has only "
+                f"{shares}. Use at most {shares - 1}."
             )
         check_accumulate(self.accumulate, config.batch, shares)
         sparse = [p.name for p in facts.params if p.sparse]
         for asked, option in ((self.correction == "dc", "correction=dc"), (self.predicts, f"ahead={self.ahead}")):
             if asked and sparse:
                 raise Incompatible(
-                    f"{option} needs earlier values of every parameter, but they are not kept for sparse parameters "
-                    f"({', '.join(sparse)}). Use correction=rate."
+                    f"{option} needs earlier values of every parameter, but the servers do not keep them for sparse "
+                    f"parameters ({', '.join(sparse)}). Use correction=rate instead."
                 )
         for asked, what, cure in (
             (facts.device != "cpu", f"device {facts.device!r}", "Use --device cpu"),
@@ -154,7 +155,8 @@ class ParameterServer(ParameterServerOptions):
                 raise Incompatible(f"Pattern 'ps' does not support {what}. {cure}.")
         if facts.side_effects.moves_parameter:
             raise Incompatible(
-                f"{facts.side_effects.moves_parameter}, but the server keeps it in a fixed buffer: {WRITE_IN_PLACE}"
+                f"{facts.side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "
+                f"{WRITE_IN_PLACE}"
             )
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
@@ -170,8 +172,8 @@ class ParameterServer(ParameterServerOptions):
             )
         if config.link != "tcp" and any(f["kind"] == "throttle" for f in config.faults):
             raise Incompatible(
-                f"Fault 'throttle' slows down sockets, which link {config.link!r} may bypass for large payloads. Use "
-                "--link tcp."
+                f"Fault 'throttle' slows down only sockets, but --link {config.link} may send large tensors through "
+                "shared memory instead. Use --link tcp."
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:

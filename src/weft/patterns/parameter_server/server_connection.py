@@ -181,7 +181,8 @@ class ServerConnection:
         is_old = isinstance(message, m.Rows) and message.epoch != self.epoch and self._may_be_rows(message, head)
         if head.payload_bytes != expected and not is_old:
             raise CommError(
-                f"a {type(message).__name__} message has {head.payload_bytes} payload bytes instead of {expected}",
+                f"The {type(message).__name__} message from server {head.sender} has {head.payload_bytes} payload "
+                f"bytes instead of {expected}.",
                 (head.sender,),
             )
         if isinstance(message, m.Values | m.Train) and message.epoch == self.epoch:

@@ -100,7 +100,8 @@ class ParameterServerOptions(Pattern):
             raise ConfigError(f"detect_s={self.detect_s} is invalid. Use 0.1 seconds or more.")
         if self.detect_s != type(self).detect_s and self.replicas == 1:
             raise Incompatible(
-                f"detect_s={self.detect_s} requires replicas=2 or more. Add replicas, or remove detect_s."
+                f"detect_s={self.detect_s} requires replicas=2 or more, because it sets when a replica takes over "
+                "from a failed server. Increase replicas, or remove detect_s."
             )
         if self.staleness != "none" and self.staleness < 0:
             raise ConfigError(
@@ -145,8 +146,8 @@ class ParameterServerOptions(Pattern):
         check_clip_norm(self.clip_norm)
         if self.compress != NONE and self.pushed.name not in STANDALONE_CODECS:
             raise Incompatible(
-                f"compress={self.compress} is not supported, because it needs all workers at once or momentum on the "
-                f"workers. Use one of {', '.join(STANDALONE_CODECS)}."
+                f"compress={self.compress} is not supported by pattern 'ps', where each worker compresses its "
+                f"gradient independently and has no optimizer state. Use one of {', '.join(STANDALONE_CODECS)}."
             )
 
     @property

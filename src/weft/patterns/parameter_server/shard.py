@@ -98,9 +98,9 @@ class FullModel:
         names = {id(p): n for n, p in params.items()}
         if any(id(p) not in names for group in optimizer.param_groups for p in group["params"]):
             raise Incompatible(
-                f"{type(self.task).__name__}.optimizer uses a parameter that it was not given. Each server steps its "
-                "own copy of the parameters, which a reference saved in model() does not follow. Take the parameter "
-                "from `params` or from the model, or use servers=1."
+                f"{type(self.task).__name__}.optimizer uses a parameter that it was not given. Each server optimizes "
+                "its own copy of the parameters, so a reference that was saved in model() points to the wrong "
+                "tensor. Take the parameter from `params` or from the model, or use servers=1."
             )
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
         if self.loaded is not None:

@@ -81,7 +81,8 @@ class ParameterTransfer:
             if p._version != self._versions[name]:
                 raise TaskError(
                     f"{type(self.replica.task).__name__} wrote to parameter {name!r}, whose memory is shared with a "
-                    "server and the other workers on this host. Write to a copy, or use --link tcp."
+                    "server and the other workers on this host. Write to a copy, or use --link tcp to disable shared "
+                    "memory."
                 )
             p.data = self._nothing[name]
 

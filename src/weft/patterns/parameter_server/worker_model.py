@@ -33,8 +33,8 @@ class ShareFeeds:
         self._first: dict[str, Any] = {}  # the initial state of all feeds
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
-                "Workers cannot join a resumed run with streamed data, because the stream position is stored in its "
-                "checkpoint. Resume the run with more --workers instead."
+                "Workers cannot join a resumed run with streamed data, because a joining worker cannot read the "
+                "stream position from the run's checkpoint. Resume the run with more --workers instead."
             )
 
     def at(self, batch: int, share: int) -> tuple[Feed, Draw]:

@@ -27,7 +27,7 @@ def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> No
         raise
     except RuntimeError as error:
         lines = forward_lines(task, model, batch)
-        where = f"\nThe operation is in\n{lines}" if lines else ""
+        where = f"\nThe failing operation was called from:\n{lines}" if lines else ""
         raise TaskError(f"The backward pass of {type(task).__name__}.loss failed: {error}{where}") from error
 
 

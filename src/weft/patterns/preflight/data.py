@@ -54,7 +54,8 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     at_least = num_train if num_train is not None else len(first or ())
     if at_least < config.workers:
         raise DataError(
-            f"{config.workers} workers cannot share {at_least} training examples. Use at most {at_least} workers."
+            f"The training set has fewer examples ({at_least}) than there are workers ({config.workers}). Use at most "
+            f"--workers {at_least}, or add examples."
         )
     if at_least < config.batch:
         raise ConfigError(
@@ -62,11 +63,12 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
             f"{at_least}."
         )
     partitioner = parse_partitioner(config.partition)
-    streams = "shards" if "training" in indexes else "a stream" if first is not None else ""
+    streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
     if streams and str(partitioner) != "shuffle":
         raise Incompatible(
             f"Partition {config.partition!r} assigns individual examples to workers, but the training set of {name} "
-            f"is {streams}. Remove --partition, and write one file per group to keep examples together."
+            f"is {streams}, which is read sequentially. Remove --partition. To keep related examples together, write "
+            "each group to its own file."
         )
     if config.balance == "auto" and "training" in indexes:
         raise Incompatible(
@@ -135,8 +137,8 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
     who, length = f"{type(task).__name__}.data: the training stream {name_of(dataset)}", length_of(dataset)
     if length is None and config.steps is None:
         raise ConfigError(
-            f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give it a "
-            "__len__ (the number of examples per epoch)."
+            f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give the "
+            "stream a __len__ that returns the number of examples per epoch."
         )
     if hasattr(dataset, "set_epoch"):
         dataset.set_epoch(0)
@@ -145,8 +147,9 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
         raise DataError(f"{who} yields no examples. Check what its __iter__ reads.")
     if length is not None and len(first) < min(length, config.batch):
         raise DataError(
-            f"{who} ended after {len(first)} examples, but its __len__ is {length}. Make them agree. If the stream "
-            "shards itself by worker, remove that: Weft splits the examples, so every worker must see all of them."
+            f"{who} ended after {len(first)} example{'s' * (len(first) != 1)}, but its __len__ is {length}. Make "
+            "__len__ match the number of examples. If the stream shards itself by worker, remove that sharding: Weft "
+            "splits the examples, so every worker must see all of them."
         )
     return length, first
 

@@ -55,10 +55,10 @@ def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
         if others:
             raise DataError(
                 f"{type(task).__name__}.data returns different examples on rank {rank} than on rank 0 ({others} of "
-                f"{compared} compared), so the workers would not split the same dataset. Each process builds its own "
-                "copy, and something in it depends on the order of a set or a folder, a clock, or an unseeded "
-                "generator (np.random.default_rng() without a seed). Sort it or seed it. To fix the order of sets, "
-                f"put {HASH_SEED}={DEFAULT_HASH_SEED} before the command."
+                f"{compared} compared). Each process builds its own copy of the dataset, and the copies must be "
+                "identical. Sort any sets and directory listings, seed any random generators (such as "
+                "np.random.default_rng()), and do not depend on the current time. To make the order of sets "
+                f"reproducible, set the environment variable {HASH_SEED}={DEFAULT_HASH_SEED}."
             )
         return pair
 

@@ -71,8 +71,8 @@ def check_complex(model: nn.Module, name: str) -> None:
     if unsupported := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
         raise TaskError(
             f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use "
-            "complex64 or, if model() computes it, exclude it from checkpoints (register_buffer(..., "
-            "persistent=False))."
+            "complex64. If model() computes the buffer, you can instead exclude it from checkpoints with "
+            "register_buffer(..., persistent=False)."
         )
 
 
@@ -80,9 +80,10 @@ def check_lazy(model: nn.Module, name: str) -> None:
     for n, t in (*model.named_parameters(), *model.named_buffers()):
         if is_lazy(t):
             raise TaskError(
-                f"{n} of {name}'s model has no shape yet. A lazy layer (LazyLinear, ...) infers it from the first "
-                "batch, but workers need it earlier. Run a batch through the model in model() before returning it, "
-                "as in model(torch.zeros(2, num_features)), or give the layer its input size."
+                f"{n} of {name}'s model has no shape yet. A lazy layer such as nn.LazyLinear infers its shape from "
+                "the first batch, but workers need the shape before training starts. Run a batch through the model "
+                "in model() before returning it, as in model(torch.zeros(2, num_features)), or use a layer with an "
+                "explicit input size."
             )
 
 

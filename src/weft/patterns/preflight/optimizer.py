@@ -61,7 +61,8 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     if not metric:
         raise TaskError(
             f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), but no metric is declared as "
-            f"higher-is-better. Name one with schedule_metric = '...' in the task. Choose from: {possible}."
+            "higher-is-better. Set schedule_metric on the task to the metric that the scheduler should monitor. "
+            f"Choose from: {possible}."
         )
     if metric not in goals:
         raise TaskError(
@@ -70,7 +71,7 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     if goals[metric] not in ("", mode):
         raise TaskError(
             f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the learning rate while "
-            f"{metric} improves. Use mode={goals[metric]!r}, or name another schedule_metric."
+            f"{metric} improves. Use mode={goals[metric]!r}, or set schedule_metric to another metric."
         )
     return metric
 
@@ -85,16 +86,16 @@ def check_between_steps(
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
-            f"{kind.__name__} has train() and eval() modes, because it evaluates with other weights than it trains "
-            f"with. Pattern {pattern.name!r} does not support this. Use --pattern allreduce."
+            f"{kind.__name__} has train() and eval() modes, which switch between training and evaluation weights. "
+            f"Pattern {pattern.name!r} does not support such optimizers. Use --pattern allreduce."
         )
     if kind.zero_grad is torch.optim.Optimizer.zero_grad:
         return
     optimizer.zero_grad()
     if left := next((name for name, p in stepped.items() if p.grad is not None and bool(p.grad.any())), ""):
         raise Incompatible(
-            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but every step of a run starts "
-            "without gradients. Have step() store what the next step needs in optimizer.state."
+            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but Weft clears all gradients before "
+            "each step. To carry values over to the next step, store them in optimizer.state."
         )
 
 
@@ -114,8 +115,9 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     except AttributeError as error:
         if error.name in made:
             raise Incompatible(
-                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, but "
-                "only servers call those methods here. Set it in __init__() or model(), or use --pattern allreduce."
+                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets. With "
+                "this pattern, only servers call those methods, so workers do not have the attribute. Set it in "
+                "__init__() or model(), or use --pattern allreduce."
             ) from error
     except Exception:  # the trial step has already accepted this batch
         pass
@@ -240,9 +242,9 @@ class StepSideEffects:
         for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
             if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
                 raise Incompatible(
-                    f"Each step of {self.kind} also writes to {what}, perhaps a weight average. Under pattern "
-                    f"{pattern.name!r}, not every worker runs every step on the full model. Use --pattern allreduce, "
-                    "or remove that write."
+                    f"Each step of {self.kind} also writes to {what}, for example to keep an average of the weights. "
+                    f"Pattern {pattern.name!r} does not support this, because not every worker runs every optimizer "
+                    "step on the full model. Use --pattern allreduce, or remove that write."
                 )
 
     def _written(self, frozen: bool) -> Iterator[str]:

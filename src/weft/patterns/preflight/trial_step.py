@@ -88,7 +88,9 @@ def trial_step(
         loss = task.loss(model, batch)
     check_loss(loss, task)
     if not (counts := count_examples(task, batch)) > 0:
-        raise TaskError(f"{name}.num_examples returned {counts:g} for each of the first batches, but must be positive.")
+        raise TaskError(
+            f"{name}.num_examples returned {counts:g} for each of the first batches. It must return a positive number."
+        )
     if not torch.isfinite(loss):
         raise TaskError(
             f"{name}.loss is {loss.item()} on the first batch, before any update: "

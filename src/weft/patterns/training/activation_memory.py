@@ -35,8 +35,8 @@ def unpack_unmodified(saved: tuple[Tensor, int]) -> Tensor:
     tensor, version = saved
     if version_of(tensor) != version:
         raise RuntimeError(
-            f"a tensor of shape {tuple(tensor.shape)} that the gradient needs has been modified by an in-place "
-            "operation"
+            f"A tensor of shape {tuple(tensor.shape)} that is needed for gradient computation has been modified by an "
+            "in-place operation. Use an out-of-place operation, or clone the tensor first."
         )
     return tensor
 

@@ -259,7 +259,7 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
         if k == inside.start:
             x, dim = input_and_state(*args, **kwargs)[0], time_dim(staged.blocks[k])
             if not isinstance(x, Tensor) or dim is None or x.dim() < 3:
-                what = f"a tensor of {x.dim()} dimensions" if isinstance(x, Tensor) else f"a {type(x).__name__}"
+                what = f"a {x.dim()}D tensor" if isinstance(x, Tensor) else f"an object of type {type(x).__name__}"
                 raise Incompatible(
                     f"chunks={chunks}: block {first!r} of {who} receives {what}, but time chunks need a 3D tensor "
                     f"(batch, time, width). {REMEDY}, or pad the sequences to the same length."
@@ -283,15 +283,15 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
                 )
             except (RuntimeError, ValueError, TypeError, IndexError) as error:
                 raise TaskError(
-                    f"chunks={chunks}: {who} cannot run in time chunks from block {first!r} to {last!r}: {error}. The "
-                    f"code between these blocks must accept a partial sequence. {REMEDY}."
+                    f"chunks={chunks}: {who} cannot run in time chunks. The code from block {first!r} to {last!r} "
+                    f"must accept a partial sequence. {REMEDY}, or fix this error: {error}"
                 ) from error
     finally:
         staged.model.train(training)
     if not off <= TOLERANCE:
         raise TaskError(
-            f"chunks={chunks}: {who} computes a different result in time chunks than on the full sequence (the output "
-            f"of block {last!r} differs by {off:.2g} of its largest value). The code between blocks {first!r} and "
-            f"{last!r} mixes time steps other than through the recurrent state. {REMEDY}."
+            f"chunks={chunks}: {who} computes a different result in time chunks than on the full sequence. The output "
+            f"of block {last!r} has a relative error of {off:.2g}. The code between blocks {first!r} and {last!r} "
+            f"probably mixes time steps without using the recurrent state. {REMEDY}."
         )
     return lengths

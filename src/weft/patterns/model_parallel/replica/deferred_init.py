@@ -82,9 +82,9 @@ class DeferredInit(TorchDispatchMode):
         try:
             result = func(*on_meta[0], **on_meta[1])
         except (NotImplementedError, RuntimeError) as error:
-            raise CannotDefer(str(func)) from error
-        if written := [t for t, w in self._with_writes(func, args, kwargs) if w and not t.is_meta]:
-            raise CannotDefer(f"{func} writes to a small tensor ({len(written)})")
+            raise CannotDefer(f"{func} cannot run on the meta device") from error
+        if any(w and not t.is_meta for t, w in self._with_writes(func, args, kwargs)):
+            raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
         self._note(func, args, kwargs, result)
         return result
 

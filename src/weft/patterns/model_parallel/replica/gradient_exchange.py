@@ -81,7 +81,9 @@ class SplitMean(GradientAllReduce):
         for ranks in layout.groups(SHARDED):
             if len({by_rank[rank] for rank in ranks}) > 1:
                 raise Mismatch(
-                    f"Workers {list(ranks)} gathered different blocks in step {replica.step + 1}. {SAME_BLOCKS}.", ranks
+                    f"Workers {list(ranks)} ran different blocks of the model in step {replica.step + 1}. "
+                    f"{SAME_BLOCKS}.",
+                    ranks,
                 )
         if self.copies.world > 1:
             self.flat.all_reduce(self.copies, [], replica.step)

@@ -100,15 +100,18 @@ def check(model: nn.Module) -> None:
         )
     if type(model).forward is nn.Module.forward:
         raise Incompatible(
-            f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward. Wrap "
-            f"it in a module that has one, {cure}."
+            f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward() "
+            f"method. Wrap it in a module that has one, {cure}."
         )
     if any(getattr(module, "sparse", False) is True for module in model.modules()):
-        raise Incompatible(f"`sharded` does not support sparse gradients. Set sparse=False, {cure}.")
+        raise Incompatible(
+            f"`sharded` does not support sparse gradients. Set sparse=False on the model's embedding layers, {cure}."
+        )
     for name, p in model.named_parameters():
         if p.device.type != "cpu":
             raise Incompatible(
-                f"`sharded` supports only CPUs, but {name!r} is on {p.device}. Keep it on the CPU, {cure}."
+                f"`sharded` supports only CPUs, but parameter {name!r} is on {p.device}. Keep the model on the CPU, "
+                f"{cure}."
             )
         if not p.dim():
             raise Incompatible(

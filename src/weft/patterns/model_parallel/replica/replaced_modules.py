@@ -33,8 +33,8 @@ def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
         path = ".".join(filter(None, (names[module], name)))
         raise Incompatible(
             f"{who} replaces {kind} {path!r} of its model during training. The model is split across workers, so the "
-            "new one would not be trained. Create it in its final form in model(), and write new values to it in "
-            "place, under torch.no_grad()."
+            f"new {kind} would not be trained. Create the {kind} once in model(), and update its values in place "
+            "under torch.no_grad()."
         )
 
     hooks = [on_module(check), on_parameter(check)]

@@ -128,9 +128,9 @@ class SplitReplica(Replica):
         super().check_task_writes()
         if len(self.optimizer.param_groups) != self.num_groups:
             raise TaskError(
-                f"Step {self.step + 1} adds a parameter group to {type(self.task).__name__}'s optimizer, but a split "
-                "model trains only the groups that existed at the start. Create all groups up front, with lr=0 for "
-                "those that start later, or use --pattern allreduce."
+                f"Step {self.step + 1} adds a parameter group to {type(self.task).__name__}'s optimizer, which is not "
+                "supported when the model is split across workers. Create all groups up front, with lr=0 for those "
+                "that start later, or use --pattern allreduce."
             )
 
     # Gradients
@@ -234,9 +234,9 @@ class SplitReplica(Replica):
         """
         if frozen := next((n for n, p in self.params.items() if not p.requires_grad), ""):
             raise TaskError(
-                f"{type(self.task).__name__} freezes parameter {frozen!r} during training, but each pipeline stage "
-                "calls loss several times per step. Freeze it in model() for the whole run, or use --pattern "
-                "allreduce."
+                f"{type(self.task).__name__} freezes parameter {frozen!r} during training. Pipeline parallelism does "
+                "not support this, because it calls loss() several times per step and the parameter could be frozen "
+                "at the wrong step. Freeze it in model() for the whole run, or use --pattern allreduce."
             )
 
     def _sum_shared_gradients(self) -> None:

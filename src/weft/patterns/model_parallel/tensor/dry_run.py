@@ -141,7 +141,9 @@ class TensorParallelTrial:
                 loss = self.task.loss(self.model, batch)
             loss = loss.full_tensor() if isinstance(loss, DTensor) else loss
             if loss.dim():
-                raise CommError(f"the loss has shape {tuple(loss.shape)}")
+                raise CommError(
+                    f"The loss must be a scalar, but it has shape {tuple(loss.shape)} when the model is split."
+                )
             loss.backward()
 
     def evaluate(self, held_out: Any) -> None:

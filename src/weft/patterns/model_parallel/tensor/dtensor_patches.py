@@ -73,7 +73,7 @@ def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if not op._schema.is_mutable:
         return whole if any(at.is_partial() for at in given.placements) else whole.redistribute(mesh, given.placements)
     if any(at.is_partial() for at in given.placements):
-        raise RuntimeError("random numbers cannot be written into a tensor of partial sums")
+        raise RuntimeError(f"{op} cannot write random numbers in place to a tensor that has not been all-reduced yet")
     given.to_local().copy_(whole.redistribute(mesh, given.placements).to_local())
     return given
 
@@ -101,7 +101,9 @@ for _op in (
 
 
 def _reject_random(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    raise RuntimeError(f"{op} samples random numbers, and PyTorch would sample each shard independently")
+    raise RuntimeError(
+        f"{op} samples random numbers, and PyTorch would sample each shard independently, unlike a single process"
+    )
 
 
 for _op in (aten.native_dropout.default, aten.rrelu_with_noise.default, aten.rrelu_with_noise_.default):
@@ -238,7 +240,10 @@ class ForbidWritesToCopies(TorchDispatchMode):
         into = args[0] if args and func._schema.is_mutable else None
         if isinstance(into, DTensor) and isinstance(whole := into._base, DTensor):
             if into.to_local().untyped_storage().data_ptr() != whole.to_local().untyped_storage().data_ptr():
-                raise RuntimeError(f"{func} writes to a slice of a sharded dimension, which is a copy and not a view")
+                raise RuntimeError(
+                    f"{func} writes to a slice of a sharded dimension, but such a slice is a copy, so the write would "
+                    "be lost"
+                )
         return func(*args, **(kwargs or {}))
 
 
@@ -261,7 +266,8 @@ def _require_fused(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not getattr(args[0], JOINED, False):
             raise RuntimeError(
-                "log_softmax of sharded logits is used by more than nll_loss, but PyTorch backpropagates only that loss"
+                "log_softmax of sharded logits is used by more than nll_loss, but PyTorch can backpropagate through "
+                "it only from nll_loss"
             )
         return handler(op, args, kwargs)
 

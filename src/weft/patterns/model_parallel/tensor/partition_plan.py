@@ -96,15 +96,15 @@ def plan_from_task(
     except BufferLost as lost:
         raise Incompatible(
             f"{type(task).__name__}.tensor_plan splits the computation that updates buffer {lost}, so the buffer "
-            "would never change. Remove the surrounding Linear layers from the plan."
+            "would never change. Remove the Linear layers before and after that buffer's module from the plan."
         ) from None
     except WeftError:
         raise
     except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
             f"{type(task).__name__}.tensor_plan cannot be applied, because PyTorch fails to run the split model "
-            f"({one_line(error)}). Each column layer must feed a row layer, and the code between them must not need "
-            "the full tensor. Remove the layers that are not part of such a pair."
+            f"({one_line(error)}). Each column-parallel layer must feed a row-parallel layer, and the code between "
+            "them must not need the full tensor. Remove the layers that are not part of such a pair from the plan."
         ) from error
 
 
@@ -118,19 +118,21 @@ def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: i
         found = [name for name in modules if name and fnmatch.fnmatchcase(name, pattern)]
         if not found:
             raise TaskError(
-                f"{who} names {pattern!r}, which matches no module of the model. See model.named_modules()."
+                f"{who} names {pattern!r}, which matches no module of the model. Use a name from model.named_modules()."
             )
         for name in found:
             if not isinstance(modules[name], KINDS[style]):
                 raise TaskError(
-                    f"{who} gives {name!r} the style {style}, but it is a {type(modules[name]).__name__}, not a "
-                    f"{KINDS[style].__name__}."
+                    f"{who} gives {name!r} the style {style!r}, which applies only to {KINDS[style].__name__} "
+                    f"modules. That module is of type {type(modules[name]).__name__}. Change its style, or remove it "
+                    "from the plan."
                 )
             styles[name] = style
     for name, style in styles.items():
         if why := indivisible(modules[name], style, degree):
             raise Incompatible(
-                f"tensor={degree} cannot split {name}: {why}. Use another degree, or remove it from {who}."
+                f"tensor={degree} cannot split {name}: {why}. Use another tensor-parallel degree, or remove the layer "
+                f"from {who}."
             )
     return styles
 
@@ -187,15 +189,15 @@ class PairTrials:
         try:
             exchanges = dry_run(self.task, self.model, self.batch, asked, running=self.running).exchanges
         except BufferLost as lost:
-            return f"buffer {lost} between them would not be updated"
+            return f"buffer {lost} would not be updated if the pair of layers were split"
         except WeftError:
             raise
         except Exception as error:  # DTensor can raise any exception type
             raise CannotSplitPair(
-                f"PyTorch fails to run them when split ({one_line(error)})",
-                f"In attention, the number of heads must be divisible by {self.degree}, and each head's features must "
-                "be contiguous, as in .view(..., heads, 3, width) and not (..., 3, heads, width). The loss must not "
-                "use parameters directly (as a penalty does). ",
+                f"PyTorch fails to run the split layers ({one_line(error)})",
+                f"If these are attention layers, the number of heads must be divisible by {self.degree}, and each "
+                "head's features must be contiguous, as in .view(..., heads, 3, width) and not (..., 3, heads, "
+                "width). Also check that the loss does not use parameters directly, for example in a weight penalty. ",
             ) from error
         finally:
             counting.remove()
@@ -275,11 +277,11 @@ def with_sequence_parallelism(
         raise
     except BufferLost as lost:
         raise Incompatible(
-            f"sequence=true: {who} writes to buffer {lost} between its pairs of Linear layers, and that update would "
-            "be lost. Remove sequence=true."
+            f"sequence=true is not supported for {who}, because it writes to buffer {lost} in code that would run on "
+            "a sharded sequence, and that update would be lost. Remove sequence=true."
         ) from None
     except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
-            f"sequence=true: PyTorch fails to run the code between the Linear pairs of {who} on a sharded sequence "
-            f"({one_line(error)}). Remove sequence=true."
+            f"sequence=true is not supported for {who}, because PyTorch fails to run the code outside its "
+            f"tensor-parallel layers on a sharded sequence ({one_line(error)}). Remove sequence=true."
         ) from error

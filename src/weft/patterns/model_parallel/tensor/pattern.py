@@ -62,7 +62,8 @@ class Tensor(SplitPattern):
             raise ConfigError(
                 (
                     f"degree={self.degree} leaves {workers - self.degree} of {workers} workers unused. Use --workers "
-                    f"{self.degree}, or --pattern mesh -o tensor={self.degree} with replicas of the model (-o data=)."
+                    f"{self.degree}. To combine tensor and data parallelism, use --pattern mesh -o "
+                    f"tensor={self.degree} -o data=N."
                 )
                 if self.degree < workers
                 else (

@@ -132,9 +132,9 @@ class BetweenPairs(TorchDispatchMode):
                 if made is not NotImplemented:
                     return made
                 raise Incompatible(
-                    f"sequence=true: {self.who}'s model calls {func} between its pairs of Linear layers. A sharded "
-                    "sequence supports only per-position operations: sums, products, activations, dropout, and norms "
-                    "over the last dimension. Remove sequence=true."
+                    f"sequence=true: {self.who}'s model calls {func} on activations that are sharded along the "
+                    "sequence. Only per-position operations are supported there: elementwise sums and products, "
+                    "activation functions, dropout, and norms over the last dimension. Remove sequence=true."
                 )
         return func(*args, **kwargs)
 

@@ -69,7 +69,8 @@ class BatchClosing:
         weight = sum(each.weight for each in done)
         if not weight > 0:
             raise TaskError(
-                f"num_examples summed to {weight} over all workers at step {batch + 1}. It must be positive."
+                f"The task's num_examples() summed to {weight} over all workers at step {batch + 1}. It must return a "
+                "positive total for each global batch, because the gradient is divided by that total."
             )
         self.version += 1
         self.is_aggregating = self.wait
@@ -81,7 +82,8 @@ class BatchClosing:
         Return the gradient norm over all shards once every shard has confirmed, and None until then.
         """
         if not self.is_aggregating or joined.version != self.version:
-            raise CommError(f"server {server} reported update {joined.version} out of order", (server,))
+            expected = f"update {self.version} is pending" if self.is_aggregating else "no update is pending"
+            raise CommError(f"Server {server} confirmed update {joined.version}, but {expected}.", (server,))
         self._squares[joined.shard] = joined.square
         if len(self._squares) < self.shards:
             return None

@@ -296,7 +296,9 @@ class Coordinator:
         epoch = self.server.epoch
         self.turn()
         if not self.leads or self.server.epoch != epoch:
-            raise LeadershipLost(f"Server {self.rank} is no longer the coordinator, or the epoch has changed.")
+            raise LeadershipLost(
+                f"Server {self.rank} is no longer the coordinator, or the set of active servers has changed."
+            )
 
     def collect(self) -> list[dict[str, Any]]:
         """Gather the states of all shards, in order."""

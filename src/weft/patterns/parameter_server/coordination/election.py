@@ -134,7 +134,8 @@ class ElectionManager:
         others = set(self.server.servers) - {self.server.rank}
         if self.candidate.is_blank and now >= self.not_before and not others & self.within_reach:
             raise PeerLost(
-                "No replica of the parameters is left. All servers that held one are gone.", tuple(sorted(others))
+                "No replica of the parameters is left, because all servers that held one are unreachable.",
+                tuple(sorted(others)),
             )
         self.check_timeout(now)
         if self.election is not None:
@@ -154,18 +155,19 @@ class ElectionManager:
             names = ", ".join(map(str, gone))
             agree = (
                 (
-                    f" Only {len(self.election.grants)} of {self.members} processes agree on a successor, but "
-                    f"{self.needed} are required."
+                    f" Only {len(self.election.grants)} of {self.members} processes voted for a new coordinating "
+                    f"server, but {self.needed} votes are required."
                 )
                 if self.election
                 else (
-                    f" Only {len(self.candidate.adopted)} of {self.members} processes know the successor, but "
-                    f"{self.needed} are required."
+                    f" Only {len(self.candidate.adopted)} of {self.members} processes acknowledged the new "
+                    f"coordinating server, but {self.needed} are required."
                 )
                 if is_inactive
                 else ""
             )
-            raise PeerLost(f"Server {names} is gone ({self.reasons.get(gone[0], 'no heartbeat')}).{agree}", gone)
+            subject = f"Server {names} is" if len(gone) == 1 else f"Servers {names} are"
+            raise PeerLost(f"{subject} gone ({self.reasons.get(gone[0], 'no heartbeat')}).{agree}", gone)
 
     def must_propose(self, now: float) -> bool:
         view, rank = self.voter.view, self.server.rank

@@ -139,8 +139,8 @@ class Replication:
         shard.holding.take(shard.flat.memory(), frozenset(), [])
         if shard.holding.version != install.version:
             raise CommError(
-                f"Server {self.rank} has shard {shard.number} at version {shard.holding.version}, but the new view "
-                f"requires version {install.version}."
+                f"Server {self.rank} cannot continue with parameter shard {shard.number}. Its replica is at version "
+                f"{shard.holding.version}, but the coordinating server expects version {install.version}."
             )
 
     def on_state(self, peer: int, state: m.State, payload: Sequence[memoryview]) -> None:

@@ -82,6 +82,7 @@ class WorkerPresence:
                 )
         if now - self._too_few_since > DEADLINES * self.deadline_s:
             raise DeadlineExceeded(
-                f"Only {len(self.workers)} of the {self.fewest} required workers are present after waiting for "
-                f"{DEADLINES} times the timeout of {self.deadline_s:g} s."
+                f"The run needs at least {self.fewest} worker{'s' * (self.fewest != 1)}, but has {len(self.workers)} "
+                f"after waiting {DEADLINES * self.deadline_s:g} s for more to join. Start more workers, or increase "
+                "--deadline to wait longer."
             )

@@ -52,7 +52,9 @@ class ChainReplication:
             return None
         if shard is None or shard.joined is not None or copy.version != version + 1:
             raise CommError(
-                f"server {peer} forwarded update {copy.version} of shard {copy.shard} out of order", (peer,)
+                f"Server {peer} forwarded update {copy.version} of shard {copy.shard}, which this server did not "
+                f"expect. The last update that this server applied is {version}.",
+                (peer,),
             )
         holding = shard.holding
         self.gradients.give_back(copy.shard, holding.joined)

@@ -140,8 +140,8 @@ class Server:
     def join(self, shard: ServedShard, close: m.Close) -> None:
         if missing := [share for share in close.shares if Share(close.batch, share) not in shard.held]:
             raise CommError(
-                f"Batch {close.batch} was closed with local batch {missing[0]}, which server {self.rank} never "
-                f"received for shard {shard.number}."
+                f"Server {self.rank} cannot aggregate global batch {close.batch}, because it never received the "
+                f"gradient of local batch {missing[0]} for parameter shard {shard.number}."
             )
         pushed = [shard.held.pop(Share(close.batch, share)) for share in close.shares]
         shard.holding.join(pushed, close.factor)
@@ -159,8 +159,9 @@ class Server:
 
     def on_apply(self, peer: int, apply: m.Apply, _: Any) -> None:
         if self.pending is None or self.pending.version != apply.version:
+            pending = "no update" if self.pending is None else f"update {self.pending.version}"
             raise CommError(
-                f"Cannot apply update {apply.version}, because the pending update is {self.pending}.", (peer,)
+                f"Server {self.rank} was asked to apply update {apply.version}, but {pending} is pending.", (peer,)
             )
         self.apply(self.scale(apply.norm), apply.norm)
         early, self.chains.early = self.chains.early, []

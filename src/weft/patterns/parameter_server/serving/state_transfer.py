@@ -34,12 +34,12 @@ def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> 
             at += tensor.nbytes
         return cast(dict[str, Any], tree.decode(msgspec.json.decode(message.tree), tensors))
     except (ValueError, TypeError, KeyError, RuntimeError, msgspec.MsgspecError, WeftError) as error:
-        raise CommError(f"Server {peer} sent a state that cannot be decoded: {error}", (peer,)) from error
+        raise CommError(f"Server {peer} sent training state that cannot be decoded: {error}", (peer,)) from error
 
 
 def dtype_named(name: str) -> torch.dtype:
     """Return the dtype for a name such as ``float32``. Raise CommError if the name is unknown."""
     kind = getattr(torch, name, None)
     if not isinstance(kind, torch.dtype):
-        raise CommError(f"a tensor has the unknown dtype {name!r}")
+        raise CommError(f"Received a tensor with the unknown dtype {name!r}.")
     return kind
