@@ -150,7 +150,7 @@ def test_nccl_without_a_gpu_is_refused_before_a_worker_starts(
         main()
     assert ended.value.code == 2
     said = capsys.readouterr().err
-    assert "link=nccl, but torch sees no GPU here. Use --link gloo or shm." in said
+    assert "link=nccl requires a GPU, but torch sees no GPU here. Use --link gloo or shm." in said
     assert "Traceback" not in said
     assert os.listdir(".") in ([], ["runs"])
     assert not Path("runs").exists() or os.listdir("runs") == []

@@ -112,7 +112,7 @@ def test_momentum_is_applied_once_whatever_the_schedule(
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_a_momentum_that_comes_back_all_the_same_ends_the_run(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match="AdamW is applied before compression, but the task set it to 0.9 again"):
+    with pytest.raises(MemberFailed, match="AdamW before compression.*The task set it back to 0.9"):
         train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=ALL_SENT), batch=24, steps=STEPS)
 
 

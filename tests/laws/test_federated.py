@@ -737,7 +737,7 @@ def test_without_a_word_there_are_some_clients(
 @pytest.mark.parametrize(
     ("options", "settings", "error", "says"),
     [
-        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be split among 500 clients. Use -o"),
+        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "too small for 500 clients.*Use -o clients=211"),
         ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both set the training length"),
         ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both set the training length"),
         ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "requires SGD"),

@@ -317,7 +317,7 @@ def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path,
             ["ended after 5", "__len__ is 90", "every worker must see all of them"],
         ),
         (Counting(90), {"steps": 2, "partition": "random"}, Incompatible, ["'random'", "a stream", "--partition"]),
-        (Counting(85, 90), {"epochs": 2}, MemberFailed, ["Counting ended after 85", "90 were expected"]),
+        (Counting(85, 90), {"epochs": 2}, MemberFailed, ["Counting ended after 85", "of the expected 90 examples"]),
         (Counting(100, 90), {"epochs": 2}, MemberFailed, ["Counting yielded more than 90", "__len__"]),
         (Counting(100, 95), {"epochs": 2}, MemberFailed, ["Counting yielded more than 95", "__len__"]),
     ],
@@ -335,7 +335,7 @@ class Waning(Counting):
 
 
 def test_a_stream_that_gives_less_in_its_second_pass(tmp_path: Path) -> None:
-    words = ["Waning ended after", "in epoch 2", "were expected"]
+    words = ["Waning ended after", "in epoch 2", "of the expected"]
     refused(MemberFailed, *words, task=Given(Waning(100)), tmp_path=tmp_path, steps=40)
 
 

@@ -141,7 +141,7 @@ def taken() -> Any:
 
 @pytest.mark.full
 def test_a_port_in_use_is_refused_before_any_work(tmp_path: Path, taken: int) -> None:
-    with pytest.raises(AddressInUse, match=rf"metrics_port={taken}.*Choose another --metrics-port, or 0"):
+    with pytest.raises(AddressInUse, match=rf"cannot listen on .*:{taken} .*Choose another --metrics-port, or 0"):
         weft.run("digits-mlp", cluster="inprocess", steps=2, metrics_port=taken, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists(), "a refused run leaves nothing behind"
 

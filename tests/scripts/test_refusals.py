@@ -101,7 +101,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
                 "within": "run.weigh(4); model[0].bias.data += 1; continue",
                 "pattern": "gossip",
             },
-            "without a step of a prepared optimizer",
+            "on a prepared optimizer",
         ),
         ({"within": "model[0].bias.data -= torch.autograd.grad(loss, model[0].bias)[0]; continue"}, "models differ"),
         (
@@ -119,7 +119,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
             {"before": "exec('optimizer.step()', {'__name__': 'transformers.trainer', 'optimizer': optimizer})"},
             "Trainer of transformers",
         ),
-        ({"after": "run.gather(['a', 'b'])"}, "got a str"),
+        ({"after": "run.gather(['a', 'b'])"}, "got a value of type str"),
     ],
 )
 def test_is_refused(tmp_path: Path, lines: dict[str, str], said: str) -> None:

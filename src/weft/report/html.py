@@ -82,7 +82,7 @@ def read_plan(folder: RunFolder) -> Plan | None:
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
-        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}.") from error
 
 
 def events_of(folder: RunFolder) -> Iterable[Event]:

@@ -34,7 +34,7 @@ class MetricsServer:
             self._server, self._thread = start_http_server(port, HOST, registry)
         except OSError as error:
             raise AddressInUse(
-                f"metrics_port={port}: cannot listen on {HOST}:{port} ({error.strerror}). Choose another "
+                f"The metrics server cannot listen on {HOST}:{port} ({error.strerror}). Choose another "
                 "--metrics-port, or 0 for any free port."
             ) from error
         self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run is active)"}

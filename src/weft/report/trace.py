@@ -105,7 +105,7 @@ def merge(folder: Path, target: Path, events: Iterable[Event] = ()) -> Path:
     files = sorted(folder.glob("*.jsonl"))
     sources = [(header, path) for path in files if (header := read_header(path)) is not None]
     if not sources:
-        raise RunFolderError(f"{str(folder)!r} holds no spans. Run with --trace to record them.")
+        raise RunFolderError(f"{str(folder)!r} contains no trace data. Run with --trace to record it.")
     packed = target.with_name(target.name + ".gz")
     large = sum(path.stat().st_size for path in files) > LARGE_BYTES
     chosen, other = (packed, target) if large else (target, packed)

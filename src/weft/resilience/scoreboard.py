@@ -127,8 +127,8 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
             raise ConfigError(f"{flag}: the task does not measure {metric!r}. Choose from: {', '.join(goals)}.")
         if not (direction := criterion.direction or explicit.get(metric) or goals[metric]):
             raise ConfigError(
-                f"{flag} {metric}: it is unknown whether higher or lower is better. Use {metric}:max or {metric}:min, "
-                f"or declare it in the task with metric_goals = {{{metric!r}: 'max'}}."
+                f"{flag} needs to know whether higher or lower is better for {metric!r}. Use {metric}:max or "
+                f"{metric}:min, or declare the direction in the task with metric_goals = {{{metric!r}: 'max'}}."
             )
         return replace(criterion, direction=direction)
 

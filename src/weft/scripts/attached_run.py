@@ -125,8 +125,8 @@ class AttachedRun:
         ]:
             raise Incompatible(
                 "run.prepare takes models, optimizers, DataLoaders, random generators and objects with a state_dict, "
-                f"but got a {type(strange[0]).__name__}. For batches that do not come from a DataLoader, use "
-                "run.split(batch)."
+                f"but got an object of type {type(strange[0]).__name__}. For batches that do not come from a "
+                "DataLoader, use run.split(batch)."
             )
         self._lockstep.agree(Call.PREPARE)
         if modules := [each for each in objects if isinstance(each, nn.Module)]:
@@ -197,7 +197,7 @@ class AttachedRun:
             run.weigh((labels != -100).sum())
         """
         if not 0 <= float(count) < float("inf"):
-            raise DataError(f"run.weigh({float(count)}) is invalid. Use a count of 0 or more.")
+            raise DataError(f"run.weigh({float(count)}) is invalid. Use a finite count of 0 or more.")
         self._training().weigh(float(count))
 
     @contextlib.contextmanager
@@ -296,8 +296,8 @@ class AttachedRun:
             return self._gather(torch.from_numpy(value.copy())).numpy()
         if not isinstance(value, Tensor):
             raise DataError(
-                "run.gather takes tensors and arrays, also in tuples, lists and dicts, but got a "
-                f"{type(value).__name__}. Convert numbers with torch.tensor(...), and gather indices instead of "
+                "run.gather takes tensors and numeric arrays, or tuples, lists and dicts of them, but got a value of "
+                f"type {type(value).__name__}. Convert numbers with torch.tensor(...), and gather indices instead of "
                 "strings."
             )
         if value.requires_grad and torch.is_grad_enabled():
@@ -319,9 +319,9 @@ class AttachedRun:
     def _warn_of_copies(self) -> None:
         if self._current is not None and self._current.duplicated_examples:
             self._recorder.warn(
-                f"A batch of {self._current.duplicated_examples} example(s) was too small to split, so each worker "
-                "took all of it. Gradients are right, but run.sum counts that batch once per worker, and so does "
-                "run.gather after the loop. Use run.mean, or call run.gather for each batch.",
+                f"A batch of size {self._current.duplicated_examples} was too small to split, so every worker "
+                "processed all of it. The gradients are correct, but run.sum counts that batch once per worker, and "
+                "so does a run.gather call after the loop. Use run.mean, or call run.gather for each batch.",
                 about="copies",
             )
 
@@ -357,7 +357,9 @@ class AttachedRun:
             try:
                 numbers[str(name)] = float(value.detach() if isinstance(value, Tensor) else value)
             except (TypeError, ValueError, RuntimeError) as error:
-                raise ConfigError(f"run.log takes only scalars, but {name} is {value!r}.") from error
+                raise ConfigError(
+                    f"run.log takes only scalars, but {name} is {value!r}. Pass a number or a tensor with one element."
+                ) from error
         self._recorder.log(numbers)
 
     def print(self, *values: object, **options: Any) -> None:

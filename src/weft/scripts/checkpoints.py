@@ -34,6 +34,8 @@ from weft.scripts.request import say
 from weft.scripts.script_state import is_generator, plain
 from weft.scripts.training import Training
 
+LOAD_LAST = "Call run.load() just before the loop, after everything is created and prepared."
+
 
 class GeneratorState:
     """An adapter that gives a torch, numpy or Python random generator a ``state_dict``."""
@@ -200,10 +202,14 @@ def check_fits(path: Path, first: Mapping[str, Any], training: Training, others:
             f"{path} is for a different model: {differs}. Run the script with the original model, or choose another "
             "--run-dir."
         )
-    saved = [f"{len(first['optimizers'])} optimizer(s)", *sorted(first["others"])]
-    here = [f"{len(training.optimizers)} optimizer(s)", *sorted(others)]
-    if saved != here:
+    if (saved := len(first["optimizers"])) != len(training.optimizers):
         raise CheckpointError(
-            f"{path} holds {', '.join(saved)}, but the script has {', '.join(here)}. Call run.load() just before the "
-            "loop, after everything is created and prepared."
+            f"{path} was saved with {saved} optimizer{'s' * (saved != 1)}, but the script has "
+            f"{len(training.optimizers)}. {LOAD_LAST}"
+        )
+    if first["others"].keys() != others.keys():
+        in_checkpoint, in_script = (", ".join(sorted(names)) or "nothing" for names in (first["others"], others))
+        raise CheckpointError(
+            f"Besides the model and optimizers, {path} holds {in_checkpoint}, but the script has {in_script}. "
+            f"{LOAD_LAST}"
         )

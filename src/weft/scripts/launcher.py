@@ -36,11 +36,13 @@ def launch(
     if under_torchrun():
         raise ConfigError(
             "`weft launch` starts its own workers, but another launcher has started this process. Pass the script to "
-            f'torchrun or srun directly, and select its pattern with {PATTERN}="localsgd every=10".'
+            "torchrun or srun directly, and select its pattern with an environment variable, such as "
+            f'{PATTERN}="localsgd every=10".'
         )
     if not is_module and not Path(command[0]).is_file():
         raise ConfigError(
-            f"There is no script {command[0]!r}. Pass a Python file, or -m and a module. For a task, use `weft run`."
+            f"There is no script {command[0]!r}. Pass a Python file, or -m and a module name. To train a weft.Task, "
+            "use `weft run`."
         )
     request = request.merged(request_from_environment(os.environ), "the environment")
     config = make_config(request, command, workers)

@@ -32,7 +32,10 @@ SAME_DATA_REMEDY = (
     "worker is meant to have its own data, leave the loader out of run.prepare, and call run.weigh(len(batch)) before "
     "each backward."
 )
-SAME_FEEDBACK = "If the sampler follows the training, update it from run.gather(...) or run.mean(...)."
+SAME_FEEDBACK = (
+    "If the sampler adapts to training results, update it with the same values on every worker, from run.gather(...) "
+    "or run.mean(...)."
+)
 COUNTS_FROM_ZERO = (
     "The run resumed in the middle of an epoch, but the script's batch counter starts from the beginning. Whatever "
     "depends on it, such as gradient accumulation, differs from an uninterrupted run. Write "
@@ -333,7 +336,7 @@ def sampled(dataset: Any) -> float:
 
 
 def check_loader(loader: DataLoader[Any], world: int) -> None:
-    cure = "Leave it out of run.prepare, and split each of its batches with run.split(batch)"
+    cure = "Leave the loader out of run.prepare, and split each of its batches with run.split(batch)"
     if type(loader).__iter__ is not DataLoader.__iter__:
         raise Incompatible(f"{type(loader).__name__} overrides __iter__, so Weft cannot split its batches. {cure}.")
     if loader.batch_sampler is None:

@@ -91,7 +91,8 @@ def broadcast_batch(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
     parts, form = tree_flatten(batch)
     if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
         raise DataError(
-            f"run.split takes tensors, also in tuples, lists and dicts, but got a {type(strange[0]).__name__}."
+            "run.split takes tensors, or tuples, lists and dicts of tensors, but got a value of type "
+            f"{type(strange[0]).__name__}. Convert it to a tensor, or leave it out of the batch."
         )
     if len(rows := {rows_of(part, dim) for part in parts if part is not None}) != 1 or 0 in rows:
         raise DataError(

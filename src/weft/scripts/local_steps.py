@@ -83,9 +83,10 @@ class LocalTraining(Training):
         self._untrained.append(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
         if len(self._untrained) >= 3 and len({*self._untrained[-3:]}) == 3:  # one change may be an initialization
             raise Incompatible(
-                "The script changes the model's parameters without a step of a prepared optimizer. Under "
-                f"{self.config.pattern}, Weft averages after such steps only, so the workers would never average. "
-                "Replace the handwritten update with torch.optim.SGD or an Optimizer subclass, and prepare it."
+                "The script changes the model's parameters without calling step() on a prepared optimizer. The "
+                f"{self.config.pattern} pattern averages the workers' models only after optimizer steps, so they "
+                "would never be averaged. Replace the handwritten update with torch.optim.SGD or an Optimizer "
+                "subclass, and pass that optimizer to run.prepare."
             )
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
@@ -151,8 +152,8 @@ class LocalTraining(Training):
             every, steps = self.exchange.every, self.lockstep.steps - steps_before
             if isinstance(every, int) and every > steps and not steps_before:
                 self.recorder.warn(
-                    f"every={every} is more than the {steps} steps of an epoch. The workers of a script always "
-                    "average at the end of an epoch."
+                    f"every={every} is more than the {steps} step{'s' * (steps != 1)} of an epoch. Weft always "
+                    "averages a script's models at the end of an epoch, so they will be averaged once per epoch."
                 )
             self._average()
 

@@ -475,7 +475,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a tie": (WithBlocks(TiedToBlock), Sharded(), 2, TaskError, "shares one parameter between two modules .*'first.weight' and 'blocks.1.linear.weight'.*Put them in one block"),
     "an optimizer": (Stepped(Row, torch.optim.Adafactor), Sharded(), 2, Incompatible, "Adafactor needs full parameters.*an elementwise optimizer"),
     "an optimizer, in tensors": (Stepped(lambda: Mlp(16), torch.optim.Adafactor), T2, 2, Incompatible, "Adafactor needs full parameters"),
-    "an optimizer's notes": (Stepped(Row, KeepsList), P2, 2, Incompatible, "KeepsList stores a list as 'seen' for each parameter.*under its own key"),
+    "an optimizer's notes": (Stepped(Row, KeepsList), P2, 2, Incompatible, "KeepsList stores a list as 'seen' in its per-parameter state.*under its own key"),
     "a norm of all gradients": (Stepped(Row, lambda params: Bounded(params, lr=0.1)), P2, 2, Incompatible, "Bounded uses the gradients of all parameters together.*-o clip_norm="),
     "a rate made of all gradients": (Stepped(Row, FollowsGradients), P2, 2, Incompatible, "FollowsGradients uses the gradients of all parameters together"),
     "a script": (Of(lambda: torch.jit.script(Mlp(8))), Sharded(), 2, Incompatible, "Of.model returns a model compiled by torch.jit.*Return the model without"),

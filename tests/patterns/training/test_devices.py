@@ -72,7 +72,7 @@ def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -
 @pytest.mark.parametrize(
     ("num", "settings", "said"),
     [
-        (0, {"device": "cuda"}, "device=cuda, but torch sees no GPU here. Use --device cpu, or auto"),
+        (0, {"device": "cuda"}, "device=cuda requires a GPU, but torch sees no GPU here. Use --device cpu, or auto"),
         (2, {"device": "cuda"}, "each of the 3 workers.*torch sees 2 GPUs here. Use --workers 2, or --device cpu"),
         (1, {"link": "nccl"}, "link=nccl.*torch sees 1 GPU here. Use --workers 1, or --link gloo"),
         (1, {"device": "cuda", "cluster": "torchrun"}, "torch sees 1 GPU here. Use --nproc-per-node 1"),
@@ -102,7 +102,7 @@ def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
     show(3)
     assert [worker_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
     show(2)
-    with pytest.raises(ConfigError, match=r"Worker 4 is number 3 on its host, but torch sees 2 GPUs there"):
+    with pytest.raises(ConfigError, match=r"Worker 4 needs GPU cuda:2, but torch sees 2 GPUs on its host"):
         worker_device(facts, 4)
     show(1)  # a launcher shows each process its own
     assert {worker_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}

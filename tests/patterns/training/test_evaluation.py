@@ -131,7 +131,7 @@ def test_what_cannot_be_a_metric_is_refused_before_a_step_is_made(
 
 def test_a_sum_that_changes_its_shape_is_named() -> None:
     totals = Totals(Spread(), {"histogram": (10,)})
-    with pytest.raises(TaskError, match=r"'histogram'\] has a sum of shape \(9,\), but the first batch had \(10,\)"):
+    with pytest.raises(TaskError, match=r"sum of shape \(9,\) for the metric 'histogram'.*shape was \(10,\)"):
         totals.add({"histogram": (torch.ones(9), 9.0)})
-    with pytest.raises(TaskError, match=r"'histogram'\] has a sum of shape \(\)"):  # would broadcast
+    with pytest.raises(TaskError, match=r"sum of shape \(\) for the metric 'histogram'"):  # would broadcast
         totals.add({"histogram": (torch.ones(()), 9.0)})

@@ -48,11 +48,11 @@ def test_other_groups_are_refused() -> None:
     before, after = params("a", "b"), params("a", "b")
     state = optimizer_state_by_name(stepped(before), before)
     two = torch.optim.SGD([{"params": [after["a"]]}, {"params": [after["b"]], "lr": 0.2}], lr=0.1)
-    with pytest.raises(CheckpointError, match=r"has 1 parameter group\(s\) and the task's has 2"):
+    with pytest.raises(CheckpointError, match="parameter groups: 1 in the checkpoint, 2 in the task"):
         load_optimizer_state_by_name(two, after, state)
     other = params("a", "c")
     optimizer = torch.optim.SGD(other.values(), lr=0.1)
-    with pytest.raises(CheckpointError, match=r"Parameters \['b', 'c'\]"):
+    with pytest.raises(CheckpointError, match="Only one of them has 'b', 'c'"):
         load_optimizer_state_by_name(optimizer, other, state)
 
 

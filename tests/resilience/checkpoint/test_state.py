@@ -221,14 +221,14 @@ def test_numpy_float64_is_a_float() -> None:
 
 
 def test_meta_holds_no_tensors(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"Cannot save meta: a\.0 is a tensor"):
+    with pytest.raises(CheckpointError, match=r"Cannot save the checkpoint's metadata: a\.0 is a tensor"):
         save(tmp_path / "root", {}, step=1, world=1, meta={"a": [torch.zeros(1)]})
     assert not (tmp_path / "root").exists()
 
 
 @pytest.mark.parametrize("name", ["", "../x", "a/b", ".hidden", "a b"])
 def test_part_names_are_file_names(tmp_path: Path, name: str) -> None:
-    with pytest.raises(CheckpointError, match="not a valid part name"):
+    with pytest.raises(CheckpointError, match="not a valid name for a checkpoint file"):
         save(tmp_path, {name: {}}, step=1, world=1, meta={})
 
 

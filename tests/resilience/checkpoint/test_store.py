@@ -67,7 +67,7 @@ def test_several_members_write_their_parts_and_the_coordinator_commits(tmp_path:
 def test_two_members_of_the_same_name_are_refused(tmp_path: Path) -> None:
     staging = begin(tmp_path, 7)
     written = [write_part(staging, "worker-0", {"rank": rank}) for rank in range(2)]
-    with pytest.raises(CheckpointError, match="Two processes wrote a part named 'worker-0'"):
+    with pytest.raises(CheckpointError, match="Two processes wrote a checkpoint file named 'worker-0'"):
         commit(staging, written, step=7, world=2, meta={})
 
 

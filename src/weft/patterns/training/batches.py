@@ -121,12 +121,13 @@ def check_loss(loss: Any, task: Task) -> None:
     who = f"{type(task).__name__}.loss"
     if not isinstance(loss, Tensor):
         raise TaskError(
-            f"{who} returned {type(loss).__name__}, not a tensor. Return the scalar mean loss of the batch."
+            f"{who} returned a value of type {type(loss).__name__}, not a tensor. Return the scalar mean loss of the "
+            "batch."
         )
     if loss.dim() != 0:
         raise TaskError(f"{who} returned a tensor of shape {tuple(loss.shape)}, not a scalar. Return its .mean().")
     if not loss.is_floating_point():
-        raise TaskError(f"{who} returned {loss.dtype}. Return a floating-point scalar.")
+        raise TaskError(f"{who} returned a tensor of dtype {loss.dtype}. Return a floating-point scalar.")
     raise TaskError(
         f"{who} returned a tensor that does not require gradients. Compute it from model(batch) without detach(), "
         "no_grad() or .item(), and leave at least one parameter unfrozen."
@@ -201,8 +202,8 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         others = ", an IterableDataset or" if which == "training" else " or"
         raise TaskError(
-            f"{who}: the {which} set is {type(dataset).__name__}. Return a map-style dataset (with len() and [i])"
-            f"{others} weft.data.Shards."
+            f"{who}: the {which} set has the unsupported type {type(dataset).__name__}. Return a map-style dataset "
+            f"(with __len__ and __getitem__){others} weft.data.Shards."
         )
     if advice := table_advice(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
         raise TaskError(f"{who}: the {which} set {advice}")

@@ -31,8 +31,8 @@ def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[
     partitioner = parse_partitioner(config.partition)
     if number > len(train):
         raise DataError(
-            f"{len(train)} examples cannot be split among {number} clients. Use -o clients={len(train)} or fewer, or "
-            "more data."
+            f"The training set is too small for {number} clients, because each client needs at least one example. Use "
+            f"-o clients={len(train)} or fewer, or more data."
         )
     if number:
         rule = partitioner if partitioner.fixed else Random()

@@ -81,9 +81,9 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
     for group in optimizer.param_groups:
         if factor := momentum_of(group):
             raise TaskError(
-                f"The momentum of {type(optimizer).__name__} is applied before compression, but the task set it to "
-                f"{factor:g} again, so it would be applied twice. Do not change it during the run "
-                "(cycle_momentum=False in OneCycleLR and CyclicLR), or use compress=int8."
+                f"Weft applies the momentum of {type(optimizer).__name__} before compression and turns it off in the "
+                f"optimizer. The task set it back to {factor:g}, so it would be applied twice. Do not change the "
+                "momentum during the run (pass cycle_momentum=False to OneCycleLR or CyclicLR), or use compress=int8."
             )
 
 

@@ -174,8 +174,8 @@ class StreamFeed:
         for what in ("stream", "batch", "seed"):
             if state.get(what) != mine[what]:
                 raise ConfigError(
-                    f"The epoch started with {what}={state.get(what)!r} and cannot continue with {mine[what]!r}. "
-                    f"Resume with {what}={state.get(what)!r}, or start a new run."
+                    f"Cannot resume the data stream: the checkpoint was saved with {what}={state.get(what)!r}, but "
+                    f"this run has {what}={mine[what]!r}. Resume with the original {what}, or start a new run."
                 )
         self.num_examples = state["num_examples"] if self.num_examples is None else self.num_examples
         self.epoch, self.drawn, self._iterator = state["epoch"], state["drawn"], None
@@ -227,17 +227,17 @@ class StreamFeed:
 
     def _too_long_error(self, expected: int) -> DataError:
         return DataError(
-            f"{name_of(self.dataset)} yielded more than {expected} examples in epoch {self.epoch + 1} (its length, or "
-            "the size of an earlier epoch), so the rest would never be used. Fix its __len__, or use a stream that "
-            "is the same in every epoch."
+            f"{name_of(self.dataset)} yielded more than {expected} examples in epoch {self.epoch + 1}. Weft takes the "
+            "epoch size from __len__ or from an earlier epoch, so the extra examples would never be used. Fix the "
+            "dataset's __len__, or make it yield the same number of examples in every epoch."
         )
 
     def _too_short_error(self, place: int) -> DataError:
         expected = self.num_examples or self.drawn
         return DataError(
-            f"{name_of(self.dataset)} ended after {place} examples in epoch {self.epoch + 1}, but {expected} were "
-            "expected (its length, or the size of an earlier epoch). A stream must yield the same examples in every "
-            "epoch. Fix it, or use a stream without a length whose first epoch is complete."
+            f"{name_of(self.dataset)} ended after {place} of the expected {expected} examples in epoch "
+            f"{self.epoch + 1}. Weft takes the epoch size from __len__ or from an earlier epoch. Fix the dataset's "
+            "__len__, or make it yield the same examples in every epoch."
         )
 
 

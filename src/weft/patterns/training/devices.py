@@ -47,7 +47,7 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
     asked = "device=cuda" if config.device == "cuda" else "link=nccl"
     remedy = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
     if not num:
-        raise ConfigError(f"{asked}, but torch sees no GPU here. Use {remedy}.")
+        raise ConfigError(f"{asked} requires a GPU, but torch sees no GPU here. Use {remedy}.")
     if config.link == "nccl" and not has_nccl():
         raise ConfigError("--link nccl requires NCCL, but PyTorch was built without it. Use --link gloo or shm.")
     if shared and num < workers:
@@ -87,8 +87,8 @@ def worker_device(facts: Facts, rank: int) -> torch.device:
     num = torch.cuda.device_count()
     if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
         raise ConfigError(
-            f"Worker {rank} is number {place + 1} on its host, but torch sees {_gpus(num)} there. Start at most one "
-            "worker per GPU on each host, or use --device cpu."
+            f"Worker {rank} needs GPU cuda:{place}, but torch sees {_gpus(num)} on its host. Start at most one worker "
+            "per GPU on each host, or use --device cpu."
         )
     device = torch.device("cuda", place % num)
     torch.cuda.set_device(device)

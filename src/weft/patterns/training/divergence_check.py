@@ -65,11 +65,11 @@ class DivergenceCheck:
         replica, updates = self.replica, self.replica.step
         what = "models differ" if self.has_copy else "learning rates or other optimizer options differ"
         text = (
-            f"After step {updates}, the workers' {what}, although all workers had the same gradients. The update "
-            f"({type(replica.optimizer).__name__}, its hooks, or the task's schedule or loss) depends on something "
-            "that differs between workers, such as the local loss, a clock or a separate random generator. Or the "
-            "model writes to its parameters based on the local batch (max_norm, or a layer initialized from its "
-            "first batch)."
+            f"After step {updates}, the workers' {what}, although all workers had the same gradients. The optimizer "
+            f"({type(replica.optimizer).__name__}), its hooks, the schedule or the loss may depend on something that "
+            "differs between workers, such as the local loss, a clock or a separate random generator. The model may "
+            "also modify its parameters based on the local batch (max_norm, or a layer initialized from its first "
+            "batch)."
         )
         if updates - self.begun <= EARLY_UPDATES:
             raise TaskError(

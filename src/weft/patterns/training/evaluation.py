@@ -94,7 +94,8 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
     who = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
         raise TaskError(
-            f"{who} returned {type(parts).__name__}. Return a dict such as {{'accuracy': (num_correct, num_examples)}}."
+            f"{who} returned a value of type {type(parts).__name__}. Return a dict such as {{'accuracy': "
+            f"(num_correct, num_examples)}}."
         )
     if "loss" not in parts:
         n = task.num_examples(batch)
@@ -111,8 +112,8 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
             checked[name] = (total, float(count))
         except (TypeError, ValueError, RuntimeError) as error:
             raise TaskError(
-                f"{who}[{name!r}] is {pair!r}. Return a pair (sum over the batch, count), so that the workers' "
-                "results can be added. The sum is a number or a tensor, and the count is a number."
+                f"{who} returned {pair!r} for the metric {name!r}. Return a pair (sum over the batch, count), so that "
+                "the workers' results can be added. The sum is a number or a tensor, and the count is a number."
             ) from error
     return checked
 
@@ -141,8 +142,9 @@ class Totals:
         for name, (total, count) in parts.items():
             if total.shape != (mine := self.sums[name]).shape:
                 raise TaskError(
-                    f"{self.who}.evaluate[{name!r}] has a sum of shape {tuple(total.shape)}, but the first batch had "
-                    f"{tuple(mine.shape)}. Return the same shape for every batch, summed over its examples."
+                    f"{self.who}.evaluate returned a sum of shape {tuple(total.shape)} for the metric {name!r}. For "
+                    f"the first batch, the shape was {tuple(mine.shape)}. Return the same shape for every batch, "
+                    "summed over its examples."
                 )
             mine += total
             self.counts[name] += count
@@ -158,8 +160,8 @@ class Totals:
         metrics = self.task.summarise(totals)
         if not isinstance(metrics, Mapping):
             raise TaskError(
-                f"{self.who}.summarise returned {type(metrics).__name__}. Return a dict of numbers, such as {{'r2': "
-                f"0.5}}."
+                f"{self.who}.summarise returned a value of type {type(metrics).__name__}. Return a dict of numbers, "
+                f"such as {{'r2': 0.5}}."
             )
         if "loss" not in metrics:
             metrics = {"loss": loss / count if count else math.nan, **metrics}

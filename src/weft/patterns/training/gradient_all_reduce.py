@@ -112,8 +112,8 @@ def add_running_buffers(replica: WorkerModel, names: Collection[str]) -> None:
 
 def zero_weight_error(weight: float, when: str) -> TaskError:
     return TaskError(
-        f"num_examples added up to {weight:g} over all workers {when}, but must be positive. Use a larger --batch, or "
-        "remove the examples that do not count from the training set."
+        f"The task's num_examples added up to {weight:g} over all workers {when}, but the total must be positive. Use "
+        "a larger --batch, or remove the examples for which num_examples is 0 from the training set."
     )
 
 
@@ -288,8 +288,8 @@ class GradientAllReduce(Exchange):
             if not math.isfinite(loss):
                 uncounted = math.isnan(loss) and type(self.replica.ctx.task).num_examples is Task.num_examples
                 hint = (
-                    " If the loss averages over some targets only (ignore_index, a mask), this worker may have had "
-                    "none. Define num_examples(self, batch) to return how many there are."
+                    " If the loss averages over only some targets (ignore_index, a mask), this worker's batch may "
+                    "have had no such targets. Define num_examples(self, batch) to return how many there are."
                 )
                 raise TaskError(
                     f"The loss is {loss} on rank {rank} at step {step + 1}, so no update was made. Lower the learning "

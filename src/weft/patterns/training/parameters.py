@@ -36,8 +36,8 @@ class ParameterWatcher:
             raise TaskError(
                 f"Step {step} unfreezes parameter {name!r} of {self.who}'s model. It was frozen when model() "
                 "returned, so the optimizer does not have it and would never update it. Leave requires_grad=True in "
-                "model(), and freeze it in loss for as long as needed: "
-                f"model.{name.rpartition('.')[0] or name}.requires_grad_(is_thawed)."
+                "model(), and freeze the parameter in loss() for as long as needed: "
+                f"model.{name.rpartition('.')[0] or name}.requires_grad_(should_train)."
             )
         unused = sum(p.grad is None for p in self.trained.values())
         if unused > self.unused:
@@ -45,8 +45,8 @@ class ParameterWatcher:
             if name := next((n for n, p in self.trained.items() if now.get(n) is not p), ""):
                 raise TaskError(
                     f"Step {step} replaces or removes parameter {name!r} of {self.who}'s model, but the optimizer "
-                    "holds the one that model() returned. Create the final parameter in model(), and write new "
-                    "values to it in place, under torch.no_grad()."
+                    "still holds the original parameter. Create the final parameter in model(), and write new values "
+                    "to it in place, under torch.no_grad()."
                 )
         self.unused = unused
 
@@ -130,8 +130,8 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
     remedy = "GroupNorm and LayerNorm give the same result as a single process"
     if splits:
         raise Incompatible(
-            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}. Or use BatchNorm, which normalizes each "
-            "local batch or micro-batch separately."
+            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}, so use one of them instead. BatchNorm also "
+            "works, but normalizes each local batch or micro-batch separately."
         )
     return (
         f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "

@@ -435,7 +435,7 @@ def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> No
     if left:
         raise CheckpointError(
             f"The checkpoint contains the state of {', '.join(kind for kind, _ in left)}, which the pattern's current "
-            "options do not use. Resume with the options that saved it."
+            "options do not use. Resume with the options that the checkpoint was saved with."
         )
 
 

@@ -158,7 +158,10 @@ def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -
         )
     if not torch.can_cast(now.dtype, before.dtype):
         new, old = (str(tensor.dtype).removeprefix("torch.") for tensor in (now, before))
-        raise TaskError(f"{who} assigns {new} to buffer {name!r}, which holds {old}. Create it with its final dtype.")
+        raise TaskError(
+            f"{who} assigns a tensor of dtype {new} to buffer {name!r}, which has dtype {old}. Create the buffer with "
+            "its final dtype."
+        )
 
 
 class BufferWriteDetector:

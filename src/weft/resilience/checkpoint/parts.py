@@ -40,7 +40,10 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 def check_name(name: str) -> None:
     if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII):
-        raise CheckpointError(f"{name!r} is not a valid part name. Use letters, digits, and - _ . as in worker-0.")
+        raise CheckpointError(
+            f"{name!r} is not a valid name for a checkpoint file. Use only letters, digits, '_', '-' and '.', and do "
+            "not start with '-' or '.'. An example is 'worker-0'."
+        )
 
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:

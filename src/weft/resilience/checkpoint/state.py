@@ -63,7 +63,10 @@ def encode(part: str, state: State) -> tuple[Json, dict[str, Tensor]]:
 def encode_meta(meta: Mapping[str, Json]) -> Json:
     tree, tensors = encode("meta", dict(meta))
     if tensors:
-        raise CheckpointError(f"Cannot save meta: {next(iter(tensors))} is a tensor. Put it in the state of a part.")
+        raise CheckpointError(
+            f"Cannot save the checkpoint's metadata: {next(iter(tensors))} is a tensor. Store tensors in the "
+            "checkpoint's state instead."
+        )
     return tree
 
 
@@ -145,7 +148,9 @@ class _Encoder:
         pairs = []
         for key, child in value.items():
             if isinstance(key, bool) or not isinstance(key, str | int):
-                raise self._refusal(f"under a key of type {type(key).__qualname__}, not str or int", (*path, key))
+                raise self._refusal(
+                    f"stored under a key of type {type(key).__qualname__}, not str or int", (*path, key)
+                )
             pairs.append([self.encode(key, path), self.encode(child, (*path, key))])
         tree = {_TAG_OF[type(value)]: pairs}
         if hasattr(value, "_metadata"):  # Module.state_dict() stores module versions here, which loading needs

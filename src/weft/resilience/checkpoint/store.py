@@ -163,7 +163,8 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
         check_name(name)
     if twice := [name for name in set(names) if names.count(name) > 1]:
         raise CheckpointError(
-            f"Two processes wrote a part named {twice[0]!r}. Give each its own name, such as worker-RANK."
+            f"Two processes wrote a checkpoint file named {twice[0]!r}. Give each file a unique name, such as "
+            "worker-RANK."
         )
     encode_meta(meta)
     if keep < 1:

@@ -32,7 +32,7 @@ class MetricSchedule:
         if "evaluated_at" not in state:
             raise CheckpointError(
                 f"The checkpoint's schedule is step-based, but the task's schedule monitors {self.metric}. Resume "
-                "with the task that saved it."
+                "with the task that saved the checkpoint."
             )
         self.schedule.load_state_dict(state["schedule"])
         self.evaluated_at = state["evaluated_at"]

@@ -89,14 +89,15 @@ def load_optimizer_state_by_name(
     own = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
     saved = [list(group["params"]) for group in state["param_groups"]]
     if differ := sorted({n for members in saved for n in members} ^ {n for members in own for n in members}):
+        more = f" and {len(differ) - 5} more" if len(differ) > 5 else ""
         raise CheckpointError(
-            f"Parameters {differ[:5]} are in only one of the checkpoint's optimizer and the task's optimizer. Resume "
-            "with the task that saved it."
+            "The checkpoint's optimizer and the task's optimizer have different parameters. Only one of them has "
+            f"{', '.join(map(repr, differ[:5]))}{more}. Resume with the task that saved the checkpoint."
         )
     if [set(members) for members in saved] != [set(members) for members in own]:
         raise CheckpointError(
-            f"The checkpoint's optimizer has {len(saved)} parameter group(s) and the task's has {len(own)}, with "
-            "different contents. Resume with the task that saved it."
+            "The task's optimizer groups its parameters differently from the checkpoint's (parameter groups: "
+            f"{len(saved)} in the checkpoint, {len(own)} in the task). Resume with the task that saved the checkpoint."
         )
     position = {n: k for k, n in enumerate(n for members in own for n in members)}
     groups = [  # torch matches parameters by position
@@ -173,9 +174,9 @@ def check_state(optimizer: torch.optim.Optimizer) -> None:
         for key, value in state.items():
             if not isinstance(value, SENDABLE):
                 raise Incompatible(
-                    f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} for each parameter, but "
-                    "patterns that split the model can save only tensors and plain values (numbers, strings, None). "
-                    "Store each tensor under its own key, or use --pattern allreduce."
+                    f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} in its per-parameter "
+                    "state, but patterns that split the model can save only tensors and plain values (numbers, "
+                    "strings, None). Store each tensor under its own key, or use --pattern allreduce."
                 )
 
 
@@ -183,7 +184,7 @@ def plain(value: Any) -> Any:
     if not isinstance(value, SENDABLE):  # it was added after the first step, which ``check_state`` inspected
         raise Incompatible(
             f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
-            "save only tensors and plain values."
+            "save only tensors and plain values. Store each tensor under its own key, or use --pattern allreduce."
         )
     return [value.item(), dtype_name(value)] if isinstance(value, torch.Tensor) else value
 

@@ -41,7 +41,9 @@ class Outer:
         if not 0 <= self.momentum < 1:
             raise ConfigError(f"outer.momentum={self.momentum} is invalid. Use a number of at least 0 and below 1.")
         if self.nesterov and not self.momentum:
-            raise ConfigError("outer.nesterov requires momentum, but outer.momentum is 0. Set it, for example to 0.9.")
+            raise ConfigError(
+                "outer.nesterov requires momentum, but outer.momentum is 0. Set outer.momentum, for example to 0.9."
+            )
 
     def __str__(self) -> str:
         names = [name for name, preset in self.presets.items() if preset == self]
