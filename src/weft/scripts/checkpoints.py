@@ -19,6 +19,7 @@ from weft.patterns.aspects import INNER
 from weft.patterns.base import dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
@@ -120,7 +121,7 @@ def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str,
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
     if names:
         training.recorder.warn(
-            f"The checkpoint does not include {', '.join(names[:5])}. This state changed during training, and a "
+            f"The checkpoint does not include {abbreviate_names(names)}. This state changed during training, and a "
             "resumed run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore "
             "it from the result of run.load(). Random generators and non-module objects with a state_dict can be "
             "passed to run.prepare instead.",

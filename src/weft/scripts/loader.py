@@ -26,25 +26,26 @@ from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, scr
 from weft.scripts.training import Training
 
 SAMPLES = 8  # the number of examples that workers compare
-KEPT = "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
+COPIED_OPTIONS = (
+    "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
+)
 SAME_DATA_REMEDY = (
     "Call weft.attach() before the script draws or splits anything, and seed the script's own generators. If each "
     "worker is meant to have its own data, leave the loader out of run.prepare, and call run.weigh(len(batch)) before "
     "each backward."
 )
-SAME_FEEDBACK = (
+SAME_FEEDBACK_REMEDY = (
     "If the sampler adapts to training results, update it with the same values on every worker, from run.gather(...) "
     "or run.mean(...)."
 )
-COUNTS_FROM_ZERO = (
+BATCH_COUNTER_WARNING = (
     "The run resumed in the middle of an epoch, but the script's batch counter starts from the beginning. Whatever "
     "depends on it, such as gradient accumulation, differs from an uninterrupted run. Write "
     "enumerate(loader, loader.resumed_at), or save at the end of an epoch."
 )
 
-Part = tuple[
-    Any, LocalBatch, float
-]  # a local batch, its position in the global batch, and the checksum of the global batch
+# A local batch, its position in the global batch, and the checksum of the global batch.
+Part = tuple[Any, LocalBatch, float]
 
 
 class PreparedLoader:
@@ -54,9 +55,9 @@ class PreparedLoader:
         "__weakref__",
         "_generators",
         "_is_offset_known",
-        "_lasting",
         "_open",
         "_passes",
+        "_persistent_loader",
         "_resumed",
         "_sampler",
         "_script_generators",
@@ -75,9 +76,9 @@ class PreparedLoader:
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
         self._resumed: Progress | None = None
         self._is_offset_known = False  # the script has read resumed_at
-        self._lasting: DataLoader[Any] | None = None  # reused across passes if it has persistent workers
+        self._persistent_loader: DataLoader[Any] | None = None  # reused across passes if it has persistent workers
         if link.world > 1 and not isinstance(loader.dataset, IterableDataset) and isinstance(loader.dataset, Sized):
-            check_same_data(loader.dataset, link, reads=not loader.num_workers)
+            check_same_data(loader.dataset, link, may_read=not loader.num_workers)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "original"), name)
@@ -105,7 +106,7 @@ class PreparedLoader:
         training, is_resumed = self._training(), self._resumed is not None
         has_offset = is_resumed and not self._is_offset_known
         if has_offset and sampling.is_enumerated():
-            training.recorder.warn(COUNTS_FROM_ZERO)
+            training.recorder.warn(BATCH_COUNTER_WARNING)
         steps = training.begin_pass() - is_resumed  # a resumed pass counts as having taken steps
         progress = self._resumed or Progress(broadcast_random_state(training.link, self._generators))
         self._resumed = None
@@ -120,7 +121,7 @@ class PreparedLoader:
                 if (is_custom or number & (number - 1) == 0) and not are_close(
                     training.lockstep.agree(Call.EPOCH, digest)
                 ):
-                    remedy = SAME_FEEDBACK if is_custom and number > 1 else SAME_DATA_REMEDY
+                    remedy = SAME_FEEDBACK_REMEDY if is_custom and number > 1 else SAME_DATA_REMEDY
                     raise DataError(
                         f"Batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
@@ -134,7 +135,7 @@ class PreparedLoader:
             self._open.remove(progress)
             training.leave_pass(steps)
         if has_offset and training.has_unapplied_gradients:
-            training.recorder.warn(COUNTS_FROM_ZERO)
+            training.recorder.warn(BATCH_COUNTER_WARNING)
         training.end_pass(steps)
 
     def _parts(self, progress: Progress, training: Training) -> Iterator[Part]:
@@ -142,86 +143,97 @@ class PreparedLoader:
 
         During an equivalence check, each batch is a list of examples that has not been collated yet.
         """
-        own, done = self.original, progress.batches
-        common = SharedRandomStream(progress.random_state, self._generators)
-        share_of = training.share_rule(own.batch_size)
-        collate = own.collate_fn if training.trial is None else uncollated
-        if isinstance(own.dataset, IterableDataset):
-            return itertools.islice(self._of_stream(common, partial(collate_part, collate, share_of)), done, None)
-        if sampling.is_custom(own.batch_sampler):
-            batches = sampling.draw_on_demand(self._sampler, common, progress, training.recorder.warn)
+        original, done = self.original, progress.batches
+        shared_rng = SharedRandomStream(progress.random_state, self._generators)
+        split_batch = training.share_rule(original.batch_size)
+        collate = original.collate_fn if training.trial is None else uncollated
+        if isinstance(original.dataset, IterableDataset):
+            return itertools.islice(
+                self._iter_stream(shared_rng, partial(collate_part, collate, split_batch)), done, None
+            )
+        if sampling.is_custom(original.batch_sampler):
+            batches = sampling.draw_on_demand(self._sampler, shared_rng, progress, training.recorder.warn)
         else:
-            batches = sampling.draw_ahead(own.batch_sampler, common)
+            batches = sampling.draw_ahead(original.batch_sampler, shared_rng)
         if training.evaluates and (world := training.link.world) > 1:
-            least = world * (2 if (own.batch_size or 0) >= 4 * world else 1)
-            batches = sampling.with_full_end(batches, own.batch_sampler, least, training.may_regroup)
-        skipped = 0 if own.num_workers else done  # loader processes reach their random state only by loading again
-        shared = ((indices, share_of(len(indices))) for indices in itertools.islice(batches, skipped, None))
-        parts = self._of_indices(shared, skipped, common, collate, training.link)
+            min_size = world * (2 if (original.batch_size or 0) >= 4 * world else 1)
+            batches = sampling.with_full_end(batches, original.batch_sampler, min_size, training.may_regroup)
+        skipped = 0 if original.num_workers else done  # loader processes reach their random state only by loading again
+        with_shares = ((indices, split_batch(len(indices))) for indices in itertools.islice(batches, skipped, None))
+        parts = self._iter_map_style(with_shares, skipped, shared_rng, collate, training.link)
         return itertools.islice(parts, done - skipped, None)
 
-    def _of_stream(self, common: SharedRandomStream, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
+    def _iter_stream(self, shared_rng: SharedRandomStream, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
         """Yield the local batches of an ``IterableDataset``. Each worker reads the whole stream."""
-        own = self.original
-        loader = self._like_original(
-            batch_size=own.batch_size, drop_last=own.drop_last, collate_fn=collate, generator=own.generator
+        original = self.original
+        loader = self._clone_loader(
+            batch_size=original.batch_size,
+            drop_last=original.drop_last,
+            collate_fn=collate,
+            generator=original.generator,
         )
-        with common.drawing():
+        with shared_rng.drawing():
             parts = iter(loader)
         while True:
-            with common.drawing():
+            with shared_rng.drawing():
                 part = next(parts, None)
             if part is None:
                 return
             yield part
 
-    def _of_indices(
+    def _iter_map_style(
         self,
         batches: Iterator[tuple[list[Any], LocalBatch]],
         first: int,
-        common: SharedRandomStream,
+        shared_rng: SharedRandomStream,
         collate: Callable[[Any], Any],
         link: Link,
     ) -> Iterator[Part]:
-        own, seeds, seed = self.original, torch.Generator(), 0
-        if not (own.persistent_workers and self._passes):
-            with common.drawing():  # torch draws a seed for the loader's processes before it draws the order
-                seeds.set_state((own.generator or torch.default_generator).get_state())
-                seed = int(torch.empty((), dtype=torch.int64).random_(generator=own.generator))
+        original, seeds, seed = self.original, torch.Generator(), 0
+        if not (original.persistent_workers and self._passes):
+            with shared_rng.drawing():  # torch draws a seed for the loader's processes before it draws the order
+                seeds.set_state((original.generator or torch.default_generator).get_state())
+                seed = int(torch.empty((), dtype=torch.int64).random_(generator=original.generator))
             if link.rank:
                 seeds.manual_seed(seed + link.rank)
-        init = partial(init_loader_process, own.worker_init_fn, link.rank) if link.rank else own.worker_init_fn
-        loader = self._like_original(
+        init = (
+            partial(init_loader_process, original.worker_init_fn, link.rank) if link.rank else original.worker_init_fn
+        )
+        loader = self._clone_loader(
             batch_sampler=LocalIndices(), collate_fn=collate, generator=seeds, worker_init_fn=init
         )
-        batches, for_loader = itertools.tee(batches)  # so that the sampler draws outside of own_numbers
+        batches, for_loader = itertools.tee(batches)  # so that the sampler draws outside of per_rank_rng
         assert isinstance(loader.batch_sampler, LocalIndices)
         loader.batch_sampler.batches = (indices[share.start : share.stop] for indices, share in for_loader)
         if self._script_generators is None:
             self._script_generators = script_generators() if link.world > 1 else []
         generators = list(dict.fromkeys([*self._data_generators(), *self._script_generators]))
 
-        def own_numbers(number: int) -> AbstractContextManager[None]:
-            if link.world == 1 or own.num_workers:
+        def per_rank_rng(number: int) -> AbstractContextManager[None]:
+            if link.world == 1 or original.num_workers:
                 return nullcontext()
             return temporary_seed(partial(key_int, seed, "batch", number, link.rank), generators)
 
         loaded = iter(loader)
         for number, (indices, share) in zip(itertools.count(first), batches):
-            with own_numbers(number):
+            with per_rank_rng(number):
                 batch = next(loaded)
             yield batch, share, checksum(repr(indices))
         next(loaded, None)  # ends the loader's processes
 
     def _data_generators(self) -> list[Any]:
+        """Return the random generators that the dataset and ``collate_fn`` hold now.
+
+        The result is not cached, because a dataset may create or replace a generator during or between passes.
+        """
         return generators_in([self.original.dataset, self.original.collate_fn])
 
-    def _like_original(self, **changed: Any) -> DataLoader[Any]:
-        if self._lasting is not None:
-            return self._lasting
-        kept = {name: getattr(self.original, name) for name in KEPT.split()}
-        loader = DataLoader(self.original.dataset, **kept | changed)
-        self._lasting = loader if loader.persistent_workers else None
+    def _clone_loader(self, **overrides: Any) -> DataLoader[Any]:
+        if self._persistent_loader is not None:
+            return self._persistent_loader
+        options = {name: getattr(self.original, name) for name in COPIED_OPTIONS.split()}
+        loader = DataLoader(self.original.dataset, **options | overrides)
+        self._persistent_loader = loader if loader.persistent_workers else None
         return loader
 
     def state_dict(self) -> dict[str, Any]:
@@ -252,11 +264,11 @@ class PreparedLoader:
 
     def saved_objects(self) -> list[Any]:
         """Return the samplers and random generators whose state is included in ``state_dict()``."""
-        own = self.original
+        original = self.original
         return [
-            own.sampler,
-            own.batch_sampler,
-            *generators_in([own.batch_sampler, own.generator]),
+            original.sampler,
+            original.batch_sampler,
+            *generators_in([original.batch_sampler, original.generator]),
             *self._data_generators(),
         ]
 
@@ -295,28 +307,28 @@ def uncollated(examples: Any) -> Any:
 
 
 def collate_part(
-    collate: Callable[[list[Any]], Any], share_of: Callable[[int], LocalBatch], examples: list[Any]
+    collate: Callable[[list[Any]], Any], split_batch: Callable[[int], LocalBatch], examples: list[Any]
 ) -> Part:
     """Collate this worker's part of a global batch from an ``IterableDataset``.
 
     ``collate`` runs under a temporary seed, so that random augmentation does not make the workers' streams diverge.
     """
-    share, digest = share_of(len(examples)), checksum([examples[0], examples[-1]])
+    share, digest = split_batch(len(examples)), checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest
     with temporary_seed(lambda: key_int(int(torch.randint(2**62, ())), repr(digest), share.start)):
         return collate(examples[share.start : share.stop]), share, digest
 
 
-def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
+def check_same_data(dataset: Sized, link: Link, may_read: bool) -> None:
     """Raise DataError if the workers' datasets differ, since different splits leak validation data into training.
 
-    ``reads`` is False if this process must not read examples. A dataset may open a file on first access, and the
+    ``may_read`` is False if this process must not read examples. A dataset may open a file on first access, and the
     loader's processes would then share its handle.
     """
-    looked_at = dataset if reads or type(dataset) is TensorDataset else getattr(dataset, "indices", ())
+    examples = dataset if may_read or type(dataset) is TensorDataset else getattr(dataset, "indices", ())
     sizes, first, second = zip(
-        *all_gather_object(link, [len(dataset), sampled(looked_at), sampled(looked_at)]), strict=True
+        *all_gather_object(link, [len(dataset), sample_checksum(examples), sample_checksum(examples)]), strict=True
     )
     if len({*sizes}) > 1:
         raise DataError(
@@ -326,7 +338,7 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
         raise DataError(f"The workers' datasets of {sizes[0]} examples are not the same. {SAME_DATA_REMEDY}")
 
 
-def sampled(dataset: Any) -> float:
+def sample_checksum(dataset: Any) -> float:
     """Return a checksum of a few examples, using the same augmentation seed on all workers."""
     try:
         with temporary_seed(lambda: 0, generators_in([dataset])):
@@ -336,11 +348,11 @@ def sampled(dataset: Any) -> float:
 
 
 def check_loader(loader: DataLoader[Any], world: int) -> None:
-    cure = "Leave the loader out of run.prepare, and split each of its batches with run.split(batch)"
+    remedy = "Leave the loader out of run.prepare, and split each of its batches with run.split(batch)"
     if type(loader).__iter__ is not DataLoader.__iter__:
-        raise Incompatible(f"{type(loader).__name__} overrides __iter__, so Weft cannot split its batches. {cure}.")
+        raise Incompatible(f"{type(loader).__name__} overrides __iter__, so Weft cannot split its batches. {remedy}.")
     if loader.batch_sampler is None:
-        raise Incompatible(f"A DataLoader with batch_size=None has no individual examples for Weft to split. {cure}.")
+        raise Incompatible(f"A DataLoader with batch_size=None has no individual examples for Weft to split. {remedy}.")
     if not loader.in_order:
         raise Incompatible(
             "A DataLoader with in_order=False would give workers parts of different batches. Remove that argument."

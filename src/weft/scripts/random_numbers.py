@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +16,7 @@ from weft.patterns.training.rng_state import (
     generator_state,
     host_rng_state,
     preserve_host_rng,
+    seed_cpu,
     set_generator_state,
     set_host_rng_state,
 )
@@ -41,9 +41,7 @@ def broadcast_random_state(link: Link, generators: Sequence[torch.Generator] = (
 
 def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
     """Seed the global CPU generators of torch, NumPy and Python, and each generator in ``generators``."""
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(seed % 2**32)
-    random.seed(seed)
+    seed_cpu(seed)
     for place, generator in enumerate(generators):
         own_seed = key_int(seed, "generator", place)
         if isinstance(generator, torch.Generator):

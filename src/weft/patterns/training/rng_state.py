@@ -21,15 +21,25 @@ from weft.data.seeding import key_int
 
 def seed_torch(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():
-        torch.cuda.manual_seed(seed)
+    _seed_cuda(seed)
 
 
 def seed_everything(seed: int) -> None:
     """Seed the global generators of torch, NumPy and Python."""
-    seed_torch(seed)
+    seed_cpu(seed)
+    _seed_cuda(seed)
+
+
+def seed_cpu(seed: int) -> None:
+    """Seed the global generators of torch, NumPy and Python, except for torch's CUDA generator."""
+    torch.default_generator.manual_seed(seed)
     np.random.seed(seed % 2**32)
     random.seed(seed)
+
+
+def _seed_cuda(seed: int) -> None:
+    if torch.cuda.is_initialized():
+        torch.cuda.manual_seed(seed)
 
 
 def host_rng_state() -> torch.Tensor:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from weft.comm.collectives import byte_view
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint.disk import writing
 from weft.resilience.checkpoint.state import DTYPE_OF, NAME_OF, Json
@@ -107,6 +108,5 @@ def _header(tensors: Mapping[str, Tensor]) -> bytes:
 def _bytes_of(tensor: Tensor) -> memoryview:
     """Return a byte view of the tensor's data, copying only a GPU, non-contiguous, or conjugate or negative view."""
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
-    flat = plain.as_strided((plain.numel(),), (1,))  # a single element may have a stride that view() rejects
     # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.
-    return np.from_dlpack(flat.view(torch.uint8)).data
+    return np.from_dlpack(byte_view(plain)).data
