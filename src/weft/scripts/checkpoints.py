@@ -19,6 +19,7 @@ from weft.patterns.aspects import INNER
 from weft.patterns.base import dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
@@ -33,6 +34,8 @@ from weft.scripts.random_numbers import get_state, set_state
 from weft.scripts.request import say
 from weft.scripts.script_state import is_generator, plain
 from weft.scripts.training import Training
+
+LOAD_LAST = "Call run.load() just before the loop, after everything is created and prepared."
 
 
 class GeneratorState:
@@ -118,7 +121,7 @@ def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str,
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
     if names:
         training.recorder.warn(
-            f"The checkpoint does not include {', '.join(names[:5])}. This state changed during training, and a "
+            f"The checkpoint does not include {abbreviate_names(names)}. This state changed during training, and a "
             "resumed run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore "
             "it from the result of run.load(). Random generators and non-module objects with a state_dict can be "
             "passed to run.prepare instead.",
@@ -200,10 +203,14 @@ def check_fits(path: Path, first: Mapping[str, Any], training: Training, others:
             f"{path} is for a different model: {differs}. Run the script with the original model, or choose another "
             "--run-dir."
         )
-    saved = [f"{len(first['optimizers'])} optimizer(s)", *sorted(first["others"])]
-    here = [f"{len(training.optimizers)} optimizer(s)", *sorted(others)]
-    if saved != here:
+    if (saved := len(first["optimizers"])) != len(training.optimizers):
         raise CheckpointError(
-            f"{path} holds {', '.join(saved)}, but the script has {', '.join(here)}. Call run.load() just before the "
-            "loop, after everything is created and prepared."
+            f"{path} was saved with {saved} optimizer{'s' * (saved != 1)}, but the script has "
+            f"{len(training.optimizers)}. {LOAD_LAST}"
+        )
+    if first["others"].keys() != others.keys():
+        in_checkpoint, in_script = (", ".join(sorted(names)) or "nothing" for names in (first["others"], others))
+        raise CheckpointError(
+            f"Besides the model and optimizers, {path} holds {in_checkpoint}, but the script has {in_script}. "
+            f"{LOAD_LAST}"
         )
