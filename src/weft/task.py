@@ -398,8 +398,8 @@ def count_examples(task: Task, batch: Any) -> float:
         return float(counted)
     except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
         raise TaskError(
-            f"{type(task).__name__}.num_examples returned {counted!r}. Return one number, the count of items over "
-            "which the loss of this batch is averaged."
+            f"{type(task).__name__}.num_examples returned {counted!r}. Return one number, which is how many examples "
+            "or tokens the loss of this batch is averaged over."
         ) from error
 
 

@@ -109,7 +109,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
                 "before": "other = torch.optim.Adam([scale := nn.Parameter(torch.ones(1))])",
                 "within": "other.step(); loss *= scale[0]",
             },
-            r"Adam trains 1 tensor\(s\) that Weft does not synchronize",
+            r"Adam trains 1 tensor that Weft does not synchronize",
         ),
         (
             {"within": "loss += model[0](x).mean() if run.rank else model[1](x).mean()", "pattern": "sharded"},
@@ -137,7 +137,7 @@ def test_prepare_rejects_invalid_arguments(tmp_path: Path) -> None:
             ((model, DataLoader(rows)), "batch_size=1 is the global batch"),
             ((model, rows.split(4)), "run.split"),
             ((model, torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(3))])), "no prepared model holds"),
-            ((nn.Linear(2, 1 + run.rank),), r"weight is \(1, 2\).* \(2, 2\)"),
+            ((nn.Linear(2, 1 + run.rank),), r"weight is .*\(1, 2\).* \(2, 2\)"),
         ]:
             with pytest.raises(WeftError, match=message):
                 run.prepare(*objects)
@@ -270,7 +270,7 @@ def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
     [
         *((name, r"Task\.") for name in PATTERNS if name not in SUPPORTED_OPTIONS),
         ("allreduce clip_norm=1", "clip_grad_norm_"),
-        ("localsgd island=2", "supports every"),
+        ("localsgd island=2", "supports only every"),
         ("gossip rule=adpsgd", "Task.loss"),
         ("localsgd evry=2", "every"),
     ],
@@ -283,7 +283,7 @@ def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
 def test_command_and_script_must_not_contradict_each_other() -> None:
     command = Request(pattern="localsgd", options={"every": "5"})
     assert command.merged(Request(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
-    with pytest.raises(ConfigError, match="every=5.* in the command.*every=6"):
+    with pytest.raises(ConfigError, match="every=5.* in the launch command.*every=6"):
         command.merged(Request(pattern="localsgd", options={"every": 6}), "the script")
 
 

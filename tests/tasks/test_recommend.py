@@ -45,7 +45,7 @@ def test_folders_left_out_and_files_of_another_python_are_passed_over(tmp_path: 
     assert read_calls(tmp_path) == {"a/c.py": {"print", "len"}, "b.py": {"print", "len"}}
     assert list(read_calls(tmp_path)) == ["a/c.py", "b.py"]
     with pytest.raises(
-        TaskError, match=r"called by 5 files, but found none in .* standard library is installed as .py files"
+        TaskError, match=r"too little source code.*5 or more files call it.* standard library is installed as .py files"
     ):
         read_table(tmp_path)
 

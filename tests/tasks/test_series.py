@@ -169,7 +169,7 @@ def test_what_is_too_short_says_how_much_is_enough(
     tmp_path_factory: pytest.TempPathFactory, window: int, ahead: int
 ) -> None:
     folder = tmp_path_factory.mktemp("short")
-    with pytest.raises(DataError, match=f"has 4 values.*window={window} with ahead={ahead}.*at least") as caught:
+    with pytest.raises(DataError, match=f"has 4 values.*window={window} plus ahead={ahead}.*at least") as caught:
         Series(data=ramp(folder, 4), window=window, ahead=ahead).data()
     enough = int(str(caught.value).split("at least ")[1].split()[0])
     assert enough <= (window + ahead + 1) / HELD_OUT

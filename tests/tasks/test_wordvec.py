@@ -270,7 +270,9 @@ def test_impossible_options_are_refused(tmp_path: Path) -> None:
             WordVec(**options)
     with pytest.raises(UnknownName, match=r"'adagard'.*Did you mean 'adagrad'"):
         WordVec(rule="adagard")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match=r"rows=10 is invalid, because \d+ words need.*vocabulary of at most 10"):
+    with pytest.raises(
+        ConfigError, match=r"rows=10 is too small, because each of the \d+ words.*vocabulary to at most 10"
+    ):
         WordVec(**SMALL, rows=10).data()
     with pytest.raises(DataError, match=r"none.txt cannot be read: No such file"):
         WordVec(text=str(tmp_path / "none.txt"))
@@ -280,5 +282,5 @@ def test_impossible_options_are_refused(tmp_path: Path) -> None:
 def test_too_little_text_is_refused(tmp_path: Path, text: str) -> None:
     path = tmp_path / "mine.txt"
     path.write_text(text)
-    with pytest.raises(DataError, match=r"mine.txt has too little text\. .*Add more text"):
+    with pytest.raises(DataError, match=r"mine.txt has too little text to form word pairs.*Add more text"):
         WordVec(text=str(path)).data()

@@ -281,7 +281,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("weft.tuning.page.write_atomically", no_room)
-    with pytest.warns(UserWarning, match="--show writes it again"):
+    with pytest.warns(UserWarning, match="--show to write the page again"):
         assert weft.tune("digits-mlp", SPACE, trials=1, study=tmp_path, **SHORT).best is not None
 
 

@@ -97,16 +97,22 @@ class Lockstep:
             if self.reconcile(positions):
                 return [each.detail for each in positions]
 
-    def require_same_call(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
+    def require_same_call(self, positions: Sequence[Position], remedy: str = DECIDE_TOGETHER) -> bool:
         """Return True if all workers are about to make the same call, and raise Mismatch otherwise."""
         if len({each.call for each in positions}) == 1:
             return True
         lines = all_gather_object(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
-        doing: dict[str, list[int]] = {}
+        ranks_by_call: dict[str, list[int]] = {}
         for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
-            doing.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
-        said = "; ".join(f"{name_ranks(ranks)} {what}" for what, ranks in doing.items())
-        raise Mismatch(f"The workers diverged after {positions[0].steps} steps: {said}. {cure}")
+            ranks_by_call.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
+        calls = "; ".join(
+            f"{'each of ' * (len(ranks) > 1)}{name_ranks(ranks)} {call}" for call, ranks in ranks_by_call.items()
+        )
+        steps = positions[0].steps
+        raise Mismatch(
+            f"The workers reached different points in the script after {steps} step{'s' * (steps != 1)}: {calls}. "
+            f"{remedy}"
+        )
 
 
 def is_script_file(filename: str) -> bool:

@@ -106,8 +106,9 @@ class LossChecks:
     def after_closure(self) -> None:
         if len(self._closure_weights) > 1:
             self.warn(
-                "The optimizer's closure loops over batches that the workers split differently, so the loss that it "
-                "returns is only approximate. Return run.sum(total) / len(dataset), where total is summed per example."
+                "The optimizer's closure loops over several batches that are split across the workers in different "
+                "proportions, so the loss that it returns is only approximate. Add up the per-example losses in "
+                "`total`, and return run.sum(total) / len(dataset)."
             )
 
 
@@ -130,9 +131,9 @@ class UnpreparedSteps:
         packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_stack(None)]
         if package := next((each for each in reversed(packages) if each in self.TRAINERS), None):
             raise Incompatible(
-                f"The script trains with the {self.TRAINERS[package]} of {package}, whose loop Weft does not "
-                "distribute, so each worker would train alone on all data. Write the loop in the script and call "
-                "run.prepare (docs/scripts.md), or start the script with torchrun and without weft.attach()."
+                f"The script trains with the {self.TRAINERS[package]} of {package}. Weft cannot distribute its "
+                "loop, so every worker would train separately on the full dataset. Write the loop in the script and "
+                "call run.prepare (see docs/scripts.md), or remove weft.attach() and start the script with torchrun."
             )
         if self.warns:
             self.warns = False
@@ -177,10 +178,11 @@ class OtherOptimizers:
         signed = checksum_of_samples([*gradients, *(each.real.relu() for each in gradients)])
         if not are_close(self.lockstep.agree(Call.SYNC, signed)):
             raise Incompatible(
-                f"{name} trains {len(params)} tensor(s) that Weft does not synchronize, the first of shape "
-                f"{tuple(params[0].shape)}. Each worker would train its own copy on its part of the batch. Pass all "
-                "models and optimizers that train together to one call of run.prepare, and put loose tensors in a "
-                "torch.nn.ParameterList. If the distributed training is over, call run.finish() first."
+                f"{name} trains {len(params)} tensor{'s' * (len(params) != 1)} that Weft does not synchronize, so "
+                "each worker would train its own copy on its local batch. The optimizer's first tensor has shape "
+                f"{tuple(params[0].shape)}. Pass all models and optimizers that train together to one call of "
+                "run.prepare, and put standalone parameters in a torch.nn.ParameterList. If the distributed training "
+                "is over, call run.finish() first."
             )
 
 

@@ -40,8 +40,8 @@ def start_training(
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
     if not any(p.requires_grad for p in model.parameters()):
         raise Incompatible(
-            f"{type(modules[0]).__name__} has no trainable parameters. Pass the model that is trained to run.prepare, "
-            "or leave this one out."
+            f"{type(modules[0]).__name__} has no trainable parameters. Pass the model that you train to run.prepare. "
+            "A frozen model does not need to be prepared."
         )
     facts = facts_of(model, config, rendezvous.hosts)
     is_verified = rendezvous.launched is not None and rendezvous.launched.is_verified
@@ -72,7 +72,10 @@ def start_training(
 def check_same_models(model: nn.Module, link: Link) -> None:
     """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
     own = {
-        name: f"{tuple(each.shape)} {each.dtype} on {each.device.type}{', trained' * each.requires_grad}"
+        name: (
+            f"{'a trainable' if each.requires_grad else 'a non-trainable'} {each.dtype} {each.device.type} tensor of "
+            f"shape {tuple(each.shape)}"
+        )
         for name, each in (*model.named_parameters(), *model.named_buffers())
     }
     device = next(model.parameters()).device
@@ -81,8 +84,8 @@ def check_same_models(model: nn.Module, link: Link) -> None:
     for rank, theirs in enumerate(models):
         if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
             raise Incompatible(
-                f"The workers built different models: {name} is {models[0].get(name, 'absent')} on rank 0, but "
-                f"{theirs.get(name, 'absent')} on rank {rank}."
+                f"The workers built different models. On rank 0, {name} is {models[0].get(name, 'absent')}. On rank "
+                f"{rank}, it is {theirs.get(name, 'absent')}. Build the same model on every worker."
             )
     if len({*gpus}) < link.world:
         raise Incompatible(

@@ -101,8 +101,9 @@ class Recorder:
     def check_may_train(self) -> None:
         if self.holds_earlier:
             raise RunFolderError(
-                f"{str(self.folder.path)!r} holds checkpoints of an earlier run, but the script trains from the "
-                "start. Call run.load() before the loop, or choose another --run-dir."
+                f"{str(self.folder.path)!r} holds checkpoints of an earlier run, but the script started training "
+                "without loading one. Call run.load() before the loop to resume that run, or choose another "
+                "--run-dir."
             )
 
     def tell(self, kind: str, /, **values: Any) -> None:

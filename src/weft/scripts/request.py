@@ -72,7 +72,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         for name in said.keys() - {"options"}:
             own, theirs = self._meaning(name), other._meaning(name)
             if own not in (None, theirs):
-                raise ConfigError(f"{name} is {own!r} in the command, but {theirs!r} in {where}. Remove one of them.")
+                raise ConfigError(
+                    f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "
+                    "of the two settings."
+                )
         return msgspec.structs.replace(self, **said)
 
     def _meaning(self, name: str) -> object:
@@ -177,13 +180,13 @@ def check_options(pattern: Pattern) -> None:
             )
         if name not in possible:
             raise Incompatible(
-                f"{name}={value} needs Weft's own training loop, which calls Task.loss. With {pattern.name}, a script "
-                f"supports {', '.join(possible)}. For other options, {WRITE_A_TASK}."
+                f"{name}={value} needs Weft's own training loop, so a script cannot use it. In a script, "
+                f"{pattern.name} supports only {', '.join(possible)}. To use {name}, {WRITE_A_TASK}."
             )
         if (name, value) in (("compress", AUTO), ("rule", "adpsgd")):
             raise Incompatible(
-                f"{name}={value} needs to call Task.loss itself, which a script does not have. Choose another value "
-                f"(`weft patterns {pattern.name}`), or {WRITE_A_TASK}."
+                f"{name}={value} is not supported in a script, because Weft would have to compute the loss itself "
+                f"with Task.loss. Choose another value (see `weft patterns {pattern.name}`), or {WRITE_A_TASK}."
             )
 
 

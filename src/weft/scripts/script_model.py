@@ -113,8 +113,8 @@ class ScriptModel(PeerModel):
     def check_none_thawed(self) -> None:
         if name := self.thawed():
             raise Incompatible(
-                f"Parameter {name!r} is trained now, but was frozen at run.prepare, when the workers agreed on what "
-                "to exchange. Freeze it after run.prepare, not before."
+                f"Parameter {name!r} was unfrozen after run.prepare, but Weft synchronizes only the parameters that "
+                "were trainable at that call. Freeze it after calling run.prepare instead of before."
             )
 
 

@@ -68,7 +68,9 @@ class LockstepLink(WrappedLink):
         try:
             yield not self.lockstep.skipping
         except Mismatch as error:
-            raise Mismatch(f"The workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}") from error
+            raise Mismatch(
+                f"The workers ran different parts of the model in step {self.lockstep.steps + 1}. {SAME_BLOCKS}"
+            ) from error
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         with self._together() as exchanges:
@@ -131,7 +133,7 @@ class ShardedTraining(Synchronous):
         if type(optimizer) not in ELEMENTWISE:
             raise Incompatible(
                 f"With `sharded`, the optimizer updates parameter shards, but {type(optimizer).__name__} is not known "
-                f"to be elementwise like torch's SGD and AdamW. Use --pattern allreduce, or {WRITE_A_TASK}. "
+                f"to be elementwise, unlike PyTorch's SGD and AdamW. Use --pattern allreduce, or {WRITE_A_TASK}. "
                 "Task.optimizer may return any optimizer."
             )
         states = {id(p): state for p, state in optimizer.state.items()}
@@ -158,8 +160,8 @@ class ShardedTraining(Synchronous):
             raise Mismatch(f"The workers loaded their shards from different models. {LOAD_TOGETHER}")
         if any(counter._version != before for counter, before in self._handed_out):
             self.recorder.warn(
-                "The script writes to a state_dict, which is a copy with `sharded`. To change the model, call "
-                "model.load_state_dict(...)."
+                "The script modified a tensor from model.state_dict(). With `sharded`, that tensor is a copy, so the "
+                "model did not change. To change the model, call model.load_state_dict(...)."
             )
         self._handed_out = []
 
@@ -231,7 +233,9 @@ class ShardedTraining(Synchronous):
         self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
         last, first, late, *used = largest.tolist()
         if last != -first:
-            raise Mismatch(f"The workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}")
+            raise Mismatch(
+                f"The workers ran different parts of the model in step {self.lockstep.steps + 1}. {SAME_BLOCKS}"
+            )
         for p, is_used in zip(params, used, strict=True):
             self.log.used.discard(id(p))
             if not is_used:  # AdamW would update the parameter even with a zero gradient

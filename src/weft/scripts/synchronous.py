@@ -34,9 +34,9 @@ class Synchronous(Training):
         skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
         self._skipper = skippers[0]
         self.recorder.warn(
-            f"Step {self.lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. The "
-            "script's own counters may now differ between workers. To keep them equal, write `if run.any(condition): "
-            "continue`.",
+            f"Step {self.lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. Variables "
+            "that the script updates in the loop, such as a step counter, may now differ between workers. To keep "
+            "them equal, write `if run.any(condition): continue`.",
             about="skipping",
         )
         self.lockstep.skipping = self.link.rank not in skippers

@@ -34,7 +34,10 @@ from weft.scripts.loop_checks import BufferCheck, LossChecks, OtherOptimizers
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_state import UnsavedState
 
-LOAD_TOGETHER = "Load a model on all workers. If worker 0 has just written it, call run.barrier() first."
+LOAD_TOGETHER = (
+    "If the script loads weights, load them on all workers, and call run.barrier() first if worker 0 has just saved "
+    "them."
+)
 
 
 class Training:
@@ -65,10 +68,10 @@ class Training:
         self.stepping: list[Optimizer] = []  # the optimizers, with wrappers replaced by their inner optimizers
         self.outer_optimizer: Optimizer | None = None  # the pattern's optimizer, if any
         self._stepped: set[Optimizer] = set()
-        self._newest: Optimizer | None = None
+        self._last_stepped: Optimizer | None = None
         #: The gradient scale that makes the mean over workers equal the global batch's gradient. None before any batch.
         self.factor: float | None = None
-        self._counted: float | None = None  # the count passed to run.weigh
+        self._explicit_count: float | None = None  # the count passed to run.weigh
         self.share: LocalBatch | None = None  # the current local batch
         self.seen = 0.0  # examples attributed to this worker in the latest pass over a loader
         self.duplicated_examples = 0  # examples in that pass that every worker processed
@@ -83,7 +86,7 @@ class Training:
         self._loss_checks = LossChecks(self.link.world, sums, is_verified, recorder.warn)
         self._other_optimizers, self.buffer_check = OtherOptimizers(lockstep), BufferCheck(model, recorder.warn)
         self._meter, self._report = Meter({WORLD: self.link}), StepReport()
-        self._step_began = self._asked = time.perf_counter()
+        self._step_started_at = self._batch_requested_at = time.perf_counter()
         self.start()
         if self.link.world > 1 or trial is not None:
             self.handles.append(BackwardWatch(self._before_backward, self._after_backward))
@@ -122,8 +125,8 @@ class Training:
         This is the count passed to ``run.weigh``, if any. Otherwise, it is the size of the current local batch, or the
         number of examples in the last pass once the loop has ended.
         """
-        if self._counted is not None:
-            return self._counted
+        if self._explicit_count is not None:
+            return self._explicit_count
         return self.share.examples if self.share is not None else self.seen
 
     # -- batches
@@ -134,17 +137,20 @@ class Training:
         BatchNorm and ``.squeeze()`` need two examples per worker. Where that matters, a last batch that is too small is
         given to every worker in full.
         """
-        rank, world, trains = self.link.rank, self.link.world, not self.evaluates
-        has_two = (batch_size or 2 * world) >= 2 * world
-        return lambda total: LocalBatch.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
+        rank, world, is_training = self.link.rank, self.link.world, not self.evaluates
+        two_per_worker = (batch_size or 2 * world) >= 2 * world
+        return lambda total: LocalBatch.of(
+            total, rank, world, 1 + (two_per_worker and (is_training or self.reduces_batches))
+        )
 
     def may_regroup(self, examples: int) -> bool:
         """Return True, with a warning, if a small last evaluation batch may take examples from the batch before it."""
         if not self.reduces_batches:
             self.recorder.warn(
-                f"The last evaluation batch has only {examples} example(s), too few to split across the workers, so "
-                "Weft regroups the last two batches. Totals are unchanged, but per-batch metrics differ from those of "
-                "a single process. To keep the original batches, do not pass this loader to run.prepare."
+                f"The last evaluation batch has only {examples} example{'s' * (examples != 1)}, too few to split "
+                "across the workers, so Weft regroups the last two batches by moving examples into the last one. "
+                "Totals are unchanged, but per-batch metrics differ from those of a single process. To keep the "
+                "original batches, do not pass this loader to run.prepare."
             )
         return not self.reduces_batches
 
@@ -159,24 +165,24 @@ class Training:
         self.seen, self.duplicated_examples, self.reduces_batches = 0.0, 0, False
         if self.share is None:
             self._loss_checks.forget_batches()
-        self._asked = time.perf_counter()
+        self._batch_requested_at = time.perf_counter()
         return self.lockstep.steps
 
-    def begin_batch(self, batch: Any, share: LocalBatch, source: int = 0) -> Any:
+    def begin_batch(self, batch: Any, local_batch: LocalBatch, source: int = 0) -> Any:
         """Record the start of a local batch, and return it on the model's device. ``source`` identifies the loader."""
         batch = moved(batch, self.device)
         self.lockstep.batches += 1
-        self.share, self._counted = share, None
-        self.seen += share.examples
-        self.duplicated_examples += share.total * (share.copies > 1)
-        self._report.data_s += time.perf_counter() - self._asked
+        self.share, self._explicit_count = local_batch, None
+        self.seen += local_batch.examples
+        self.duplicated_examples += local_batch.total * (local_batch.copies > 1)
+        self._report.data_s += time.perf_counter() - self._batch_requested_at
         if not self.evaluates:
-            self._report.examples += share.total
-            self._count_as(share)
-            self._loss_checks.on_batch(share, source)
+            self._report.examples += local_batch.total
+            self._set_factor_from(local_batch)
+            self._loss_checks.on_batch(local_batch, source)
             self._on_training_batch()
         if self.link.world > 1:
-            mark(batch, share)
+            mark(batch, local_batch)
         return batch
 
     def _on_training_batch(self) -> None:
@@ -195,11 +201,11 @@ class Training:
         """
 
     def end_batch(self) -> None:
-        self._asked = time.perf_counter()
+        self._batch_requested_at = time.perf_counter()
 
     def leave_pass(self, steps_before: int) -> None:
         """Clean up after a pass over a loader. This must not communicate, because it also runs after an exception."""
-        self.share = self._counted = None
+        self.share = self._explicit_count = None
 
     def end_pass(self, steps_before: int) -> None:
         """Finish a complete pass over a loader, and give all workers the torch random state of worker 0.
@@ -215,21 +221,21 @@ class Training:
         self.before_forward(module)
         if self.evaluates:
             self._loss_checks.on_evaluation()
-        elif self._counted is None:
-            self._loss_checks.on_forward(share := marked_in((args, kwargs)))
-            if share:
-                self._count_as(share)
+        elif self._explicit_count is None:
+            self._loss_checks.on_forward(local_batch := marked_in((args, kwargs)))
+            if local_batch:
+                self._set_factor_from(local_batch)
 
     def before_forward(self, module: nn.Module) -> None:
         pass
 
-    def _count_as(self, share: LocalBatch) -> None:
-        part = 1 / share.copies if self.sums else share.examples / share.total
-        self.set_factor(part * self.link.world)
+    def _set_factor_from(self, local_batch: LocalBatch) -> None:
+        fraction = 1 / local_batch.copies if self.sums else local_batch.examples / local_batch.total
+        self.set_factor(fraction * self.link.world)
 
     def weigh(self, count: float) -> None:
         counts = self.lockstep.agree(Call.WEIGH, count)
-        self._counted = count
+        self._explicit_count = count
         if self.share is None:
             self._on_training_batch()
         if self.sums:
@@ -244,11 +250,11 @@ class Training:
         self.factor = factor
 
     def _before_backward(self, loss: torch.Tensor | None) -> None:
-        is_local = self.share is not None or self._counted is not None
+        is_local = self.share is not None or self._explicit_count is not None
         self._backward_batch = self._local_batches if is_local else None
         if self.link.world > 1:
             with self.outside_replay():
-                self._loss_checks.on_backward(loss, self._counted is not None)
+                self._loss_checks.on_backward(loss, self._explicit_count is not None)
         if self.trial is not None:
             self.trial.before_backward(loss)
 
@@ -264,8 +270,9 @@ class Training:
         """Raise Incompatible if a backward pass has no prepared optimizer or no known batch."""
         if not self.optimizers:
             raise Incompatible(
-                "The script calls backward, but no optimizer was prepared, so Weft cannot see its steps. Pass the "
-                "optimizer to run.prepare. Replace a handwritten update with torch.optim.SGD or an Optimizer subclass."
+                "The script calls backward, but no optimizer was prepared, so Weft cannot tell when a training step "
+                "ends. Pass the optimizer to run.prepare. If the script updates the parameters manually, use "
+                "torch.optim.SGD or an Optimizer subclass instead."
             )
         if self.factor is None:
             raise Incompatible(
@@ -286,11 +293,12 @@ class Training:
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
         known = {id(p) for p in self.model.parameters()}
-        if strange := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in known]:
+        if unknown := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in known]:
             raise Incompatible(
-                f"{type(optimizer).__name__} updates {len(strange)} tensor(s) that no prepared model holds, the first "
-                f"of shape {tuple(strange[0].shape)}. Each worker would train its own copy. Pass their module to "
-                "run.prepare together with the model, and put loose tensors in a torch.nn.ParameterList."
+                f"{type(optimizer).__name__} updates {len(unknown)} tensor{'s' * (len(unknown) != 1)} that no "
+                "prepared model holds, so each worker would train its own copy. The first such tensor has shape "
+                f"{tuple(unknown[0].shape)}. Pass the module that owns it to run.prepare together with the model, and "
+                "put standalone parameters in a torch.nn.ParameterList."
             )
 
     def completes_step(self, optimizer: Optimizer) -> bool:
@@ -299,7 +307,11 @@ class Training:
         A step is complete when every optimizer has stepped, or when one steps again, because the others may belong to
         another phase of training.
         """
-        return optimizer in self._stepped or optimizer is self._newest or len(self._stepped) == len(self.stepping) - 1
+        return (
+            optimizer in self._stepped
+            or optimizer is self._last_stepped
+            or len(self._stepped) == len(self.stepping) - 1
+        )
 
     def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer not in (*self.stepping, *self.optimizers, self.outer_optimizer):
@@ -340,16 +352,16 @@ class Training:
             self.finish_step()
         else:
             self._stepped.add(optimizer)
-        self._newest = optimizer
+        self._last_stepped = optimizer
 
     def finish_step(self) -> None:
         self.lockstep.steps += 1
         self.after_step()
         report, now = self._report, time.perf_counter()
         self._meter.end(report)
-        report.compute_s = max(0.0, now - self._step_began - report.data_s - report.exchange_s - report.wait_s)
+        report.compute_s = max(0.0, now - self._step_started_at - report.data_s - report.exchange_s - report.wait_s)
         self.recorder.add(self.lockstep.steps, report)
-        self._report, self._step_began = StepReport(), now
+        self._report, self._step_started_at = StepReport(), now
         self._meter.begin()
 
     def after_step(self) -> None:
@@ -363,9 +375,9 @@ class Training:
             self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))
         ):
             raise Mismatch(
-                f"The workers' models differ after step {self.lockstep.steps}. Besides loss.backward() and the "
-                "optimizer, the script changes them with something that differs between workers, such as "
-                f"torch.autograd.grad, random numbers, a new layer or a file. {LOAD_TOGETHER}"
+                f"The workers' models differ after step {self.lockstep.steps}. The script probably changes the "
+                "parameters in a way that Weft does not synchronize, for example by using torch.autograd.grad or "
+                f"random numbers, adding a layer, or loading a file. {LOAD_TOGETHER}"
             )
 
     def schedulers_and_scalers(self) -> dict[str, list[Any]]:
@@ -374,7 +386,7 @@ class Training:
         They are found through the garbage collector, so that checkpoints include those that were not prepared.
         """
         alive = [each for each in gc.get_objects() if issubclass(type(each), (LRScheduler, torch.amp.GradScaler))]
-        inner = {id(part) for each in alive for part in getattr(each, "_schedulers", ())}
+        inner = {id(child) for each in alive for child in getattr(each, "_schedulers", ())}
         optimizers = [*self.optimizers, *self.stepping]
         found: dict[str, list[Any]] = {}
         for each in alive:
@@ -424,10 +436,10 @@ class Training:
         self.sync()
         self.close()
         for optimizer in self.stepping if self.link.world > 1 else ():
-            optimizer.register_step_pre_hook(refuse_replaced)
+            optimizer.register_step_pre_hook(reject_replaced_optimizer)
 
 
-def refuse_replaced(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+def reject_replaced_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
     raise Incompatible(
         "The script trains a model that a later run.prepare call has replaced. Pass all models that train together "
         "to one call, as in run.prepare(generator, critic, ...)."

@@ -102,7 +102,8 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
     except WeftError:
         raise
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"{what}({', '.join(f'{k}={v!r}' for k, v in values.items())}): {error}") from error
+        arguments = ", ".join(f"{k}={v!r}" for k, v in values.items())
+        raise ConfigError(f"Cannot create {what}({arguments}): {error}") from error
 
 
 def load_validator() -> None:

@@ -114,11 +114,15 @@ def _suggest_file(path: Path) -> str:
 
 def check_task(task: Any) -> None:
     if isinstance(task, type):
-        raise TaskError(f"The task is the class {task.__name__}. Pass an instance, {task.__name__}().")
+        raise TaskError(
+            f"The class {task.__name__} was passed as the task. Pass an instance instead, as in {task.__name__}()."
+        )
     missing = [m for m in REQUIRED if not callable(getattr(task, m, None))]
     if missing:
         raise TaskError(
-            f"{type(task).__name__} is not a task, because it has no method {', '.join(missing)}. See weft.Task."
+            f"{type(task).__name__} is not a task, because it does not define "
+            f"{', '.join(f'{name}()' for name in missing)}. Subclass weft.Task and implement the missing "
+            f"method{'s' * (len(missing) > 1)}."
         )
     if not isinstance(task, Task):
         raise _not_a_task(type(task))

@@ -109,8 +109,9 @@ def cut(texts: dict[str, bytes], seq_len: int, root: Path) -> Corpus:
             owners += [name] * len(pieces[-1])
     if not pieces:
         raise TaskError(
-            f"codelm needs a package longer than seq_len={seq_len} bytes in both the training and validation splits "
-            f"of {root}. Use a smaller seq_len, or a Python whose standard library is installed as .py files."
+            f"codelm found too little source code in {root}. The training and validation splits each need at least "
+            f"one package with more than seq_len={seq_len} bytes. Use a smaller seq_len, or a Python whose standard "
+            "library is installed as .py files."
         )
     return Corpus(torch.from_numpy(np.concatenate(pieces)), owners, counts)
 

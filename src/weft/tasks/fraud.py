@@ -300,8 +300,8 @@ class Fraud(Task):
             check_positive(name, getattr(self, name))
         if self.transactions < 1000:
             raise ConfigError(
-                f"transactions={self.transactions} is invalid. Use at least 1000, which gives an average of 2 frauds "
-                "in 200 validation transactions."
+                f"transactions={self.transactions} is invalid. Use at least 1000, because a smaller validation set is "
+                "likely to contain no fraudulent transactions."
             )
 
     def model(self) -> nn.Module:

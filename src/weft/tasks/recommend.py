@@ -112,8 +112,9 @@ def read_table(root: Path) -> Table:
     table = split(read_calls(root))
     if not table.files:
         raise TaskError(
-            f"recommend needs a file with at least {MIN_NAMES} names that are each called by {MIN_FILES} files, "
-            f"but found none in {root}. Use a Python whose standard library is installed as .py files."
+            f"recommend found too little source code in {root}. It needs a file that calls at least {MIN_NAMES} "
+            f"common functions, where a function is common if {MIN_FILES} or more files call it. Use a Python whose "
+            "standard library is installed as .py files."
         )
     return table
 

@@ -108,7 +108,7 @@ def _position(table: TableFormat, column: str) -> int:
     if width > 1 and table.num_sampled == 1 and not table.has_header:
         raise DataError(
             f"{table.path} has a single row of {width} values, but a series must be a column. Write one value per "
-            "line, or set separator=."
+            "line. If the separator was detected incorrectly, set the separator option."
         )
     if not column and len(table.names) == 1:
         return table.columns.index(table.names[0])
@@ -208,8 +208,8 @@ class Series(Task):
         self.missing, self.na_values = missing, str(na_values)  # Python callers may pass a number
         if data == "none" and (self.stated != TableOptions() or missing != "refuse" or na_values != AUTO):
             raise ConfigError(
-                "encoding, separator, decimal, header, footer, sheet, missing and na_values require a data file. Add "
-                "data=FILE."
+                "The options encoding, separator, decimal, header, footer, sheet, missing and na_values require a "
+                "data file. Add data=FILE, or remove these options."
             )
         self.path = None if data == "none" else Path(data)
         self.column, self.window, self.ahead, self.lr = column, window, ahead, lr
@@ -274,9 +274,9 @@ class Series(Task):
         need = self.window + self.ahead
         if num_test < need or cut < need:
             raise DataError(
-                f"{name} has {len(series)} values, and the last {num_test} are used for validation. However, "
-                f"window={self.window} with ahead={self.ahead} needs {need} values in each split. Use a smaller "
-                f"window, or provide at least {math.ceil(need / HELD_OUT)} values."
+                f"{name} has {len(series)} value{'s' * (len(series) != 1)}, which leaves {num_test} for validation. "
+                f"The training and validation splits each need {need} values (window={self.window} plus "
+                f"ahead={self.ahead}). Use a smaller window, or provide at least {math.ceil(need / HELD_OUT)} values."
             )
         deviation, mean = series[:cut].std(correction=0), series[:cut].mean()
         if not deviation > 0:
@@ -288,8 +288,8 @@ class Series(Task):
             if (longest := max(map(len, part))) < need:
                 raise DataError(
                     f"{name} has gaps in time, and the longest segment in its {where} values has length {longest}. "
-                    f"However, window={self.window} with ahead={self.ahead} needs {need}. Use a smaller window, or "
-                    "set missing=drop to join the segments."
+                    f"One example needs {need} consecutive values (window={self.window} plus ahead={self.ahead}). Use "
+                    "a smaller window, or set missing=drop to join the segments."
                 )
         return parts
 

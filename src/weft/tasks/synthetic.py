@@ -54,16 +54,21 @@ class Synthetic(Task):
 
     def __post_init__(self) -> None:
         check_positive("lr", self.lr)
-        if self.num_clients < 1 or self.examples < 0 or self.examples == 1:
+        if self.num_clients < 1:
+            raise ConfigError(f"num_clients={self.num_clients} is invalid. Use an integer of 1 or more.")
+        if self.examples < 0 or self.examples == 1:
             raise ConfigError(
-                f"num_clients={self.num_clients}, examples={self.examples} is invalid. Use at least 1 client and at "
-                "least 2 examples per client, or examples=0 for a power law."
+                f"examples={self.examples} is invalid. Use at least 2 examples per client, or 0 to sample each "
+                "client's number of examples from a power law."
             )
-        if min(self.alpha, self.beta) < 0 or (self.iid and (self.alpha, self.beta) != (1.0, 1.0)):
-            raise ConfigError(
-                f"alpha={self.alpha}, beta={self.beta}, iid={self.iid} is invalid. alpha and beta must be 0 or more, "
-                "and cannot be set with iid, which makes all clients identical."
-            )
+        for name, value in (("alpha", self.alpha), ("beta", self.beta)):
+            if value < 0:
+                raise ConfigError(f"{name}={value} is invalid. Use a number of 0 or more.")
+            if self.iid and value != 1.0:
+                raise ConfigError(
+                    f"{name}={value} cannot be combined with iid=True, which gives all clients the same data "
+                    "distribution. Remove one of the two options."
+                )
 
     def model(self) -> nn.Module:
         return nn.Linear(FEATURES, LABELS)

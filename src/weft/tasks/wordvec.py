@@ -183,8 +183,8 @@ def prepare(
     num = len(corpus.words)
     if rows and rows < num:
         raise ConfigError(
-            f"rows={rows} is invalid, because {num} words need at least as many rows. Use more rows, a vocabulary of "
-            f"at most {rows}, or rows=0 for one row per word."
+            f"rows={rows} is too small, because each of the {num} words in the vocabulary needs its own embedding "
+            f"row. Increase rows, set vocabulary to at most {rows}, or use rows=0 for one row per word."
         )
     # Scatter the words as hashing would. Otherwise, the first shard of the table would hold all the rows in use.
     row = keyed(0, "wordvec", "rows").permutation(rows)[:num] if rows else np.arange(num)
@@ -196,8 +196,9 @@ def prepare(
     if not len(train) or not len(test):
         raise DataError(
             (
-                f"{path or 'The standard library'} has too little text. Both the training and validation splits need a "
-                f"pair of nearby words that each occur at least {MIN_COUNT} times in the training split. Add more text"
+                f"{path or 'The standard library'} has too little text to form word pairs for both training and "
+                f"validation. Only words that occur at least {MIN_COUNT} times in the training split are used. Add "
+                "more text"
             )
             + ("." if path else ", or use a Python whose standard library is installed as .py files.")
         )

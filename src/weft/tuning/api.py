@@ -177,13 +177,14 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
             storage.folder = storage.folder if run_dir else Path(definition.folder)
             if not (storage.folder / LOCKS).is_dir():
                 raise RunFolderError(
-                    f"The trials of this study are not in {str(storage.folder)!r}. All launchers must share that "
-                    "folder. Set --run-dir to its path on this host."
+                    f"The trials of this study are not in {str(storage.folder)!r}. Every `weft tune` process of a "
+                    "study must use the same shared folder. Set --run-dir to the path of that folder on this host."
                 )
     elif show or not (request.task and request.space):
         none = f"The study {storage.shown} does not exist" if study else "No --study was given"
         raise ConfigError(
-            f"{none}, and a new study needs a task and a space. For example: weft tune digits --space lr=1e-4..1:log"
+            f"{none}. To start a new study, specify a task and a search space, as in: weft tune digits --space "
+            "lr=1e-4..1:log"
         )
     elif storage.folder.is_file() or (any(storage.folder.glob("*")) and not (storage.folder / LOCKS).exists()):
         raise RunFolderError(f"{str(storage.folder)!r} is neither a study nor an empty folder. Choose another folder.")

@@ -24,6 +24,6 @@ def write_page(study: Study) -> None:
     except OSError as error:
         remedy = remedy_for(error) or "Make sure that the folder is writable"
         raise RunFolderError(
-            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {remedy}. After that, --show writes it "
-            "again."
+            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {remedy}. Then run `weft tune` with --show "
+            "to write the page again."
         ) from error

@@ -69,7 +69,10 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
     for each in space:
         if each.option in fixed[each.owner]:
             value = shown_value(each.option, fixed[each.owner][each.option])
-            raise ConfigError(f"{each.option} is both searched and set to {value}. Remove one of the two.")
+            raise ConfigError(
+                f"{each.option} is both searched and set to the fixed value {value}. Remove it from the search space, "
+                "or remove the fixed value."
+            )
         if each.owner == "run" and each.option in ("batch", "workers") and str in map(type, each.choices):
             raise ConfigError(f"--space {each.name}={each} is invalid. Use integers.")
 

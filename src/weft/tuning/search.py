@@ -116,7 +116,7 @@ class Search:
 
     def _read(self) -> None:
         if (definition := self.storage.definition()) is None:
-            raise RunFolderError(f"The study {self.storage.shown} has been removed.")
+            raise RunFolderError(f"The study {self.storage.shown} has been removed while the search was running.")
         self.definition: Definition = definition
         self.trials = self.storage.trials()
         points = grid(definition.space, definition.trials)
@@ -279,8 +279,8 @@ class Search:
             self._last_activity = sizes, time.monotonic()
         elif running and time.monotonic() - self._last_activity[1] > SILENCE_S:
             raise DeadlineExceeded(
-                f"Trial {running[0].number} has written no events for {SILENCE_S:g} s, but its launcher "
-                f"({running[0].launcher}) still holds its lock. Kill that launcher if it hangs."
+                f"Trial {running[0].number} has reported no progress for {SILENCE_S:g} s, but the process that runs it "
+                f"({running[0].launcher}) is still alive and holds its lock. Kill that process if it is stuck."
             )
         time.sleep(TURN_S)
 

@@ -90,16 +90,16 @@ def parse_dimension(name: str, values: Any) -> Dimension:
     if isinstance(values, tuple):
         if len(values) < 2 or values[2:] not in ((), ("log",)):
             raise ConfigError(
-                f"space {name}={values!r} is invalid. Use (low, high) or (low, high, 'log') for a range, and a list "
-                "for choices."
+                f"The search space {name}={values!r} is invalid. Use (low, high) or (low, high, 'log') for a range, "
+                "and a list for choices."
             )
         return _parse_range(name, f"{values[0]}..{values[1]}{':log' * len(values[2:])}")
     if isinstance(values, list | range):
         for value in values:
             if callable(value) or isinstance(value, Mapping):
                 raise ConfigError(
-                    f"space {name}: {value!r} cannot be a choice, because a study stores its choices as text. "
-                    "Search over names, and look the name up in the task."
+                    f"{value!r} cannot be a choice for {name}, because a study stores its choices as text. Use "
+                    "strings as the choices, and map each string to its object in the task."
                 )
         choices = [as_text(value) for value in values]
     elif ".." in (text := str(values)) and "," not in text:
@@ -112,7 +112,10 @@ def parse_dimension(name: str, values: Any) -> Dimension:
     if any(re.fullmatch(r"[-\d.e]+\.\.[-\d.e]+(:log)?", choice) for choice in choices):
         raise ConfigError(f"{said} mixes a range with choices. {FORMS}, with a period as the decimal separator.")
     if len(choices) == 1:
-        raise ConfigError(f"{said} has only one value. {FORMS}, or set a fixed value as for `weft run`.")
+        raise ConfigError(
+            f"{said} has only one value, so there is nothing to search. {FORMS}, or pass the value as an ordinary "
+            "option, as you would to `weft run`."
+        )
     return Dimension(name=name, choices=tuple(choices))
 
 
@@ -206,8 +209,8 @@ def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) ->
         values = given[each.name]
         if each.owner == "task" and isinstance(values, list) and None in values and None not in each.choices:
             raise ConfigError(
-                f"space {each.name}={values!r}: the option's type does not allow None. Annotate it as optional, "
-                f"as in `{each.option}: str | None`."
+                f"The search space {each.name}={values!r} includes None, but the option's type does not allow None. "
+                f"Annotate the option as optional, as in `{each.option}: str | None`."
             )
 
 
@@ -226,8 +229,8 @@ def _is_integer(dimension: Dimension, kind: str) -> bool:
         raise ConfigError(f"{said} is a range, but the option has type {kind}. List choices instead: A,B,C.")
     if dimension.low % 1 or dimension.high % 1:
         raise ConfigError(
-            f"{said} has a fractional end, but the option takes integers. Use integer ends, or annotate the option as "
-            "float."
+            f"{said} has a bound that is not an integer, but the option takes integers. Use integer bounds, or "
+            "annotate the option as float."
         )
     return True
 

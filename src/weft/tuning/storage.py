@@ -152,8 +152,8 @@ class Storage:
         while (lock := self.claim("study")) is None:
             if time.monotonic() > until:
                 raise DeadlineExceeded(
-                    f"Another launcher has held the lock of the study {self.shown} for {LOCK_S:g} s. It may be "
-                    "suspended. Resume or kill it."
+                    f"Another `weft tune` process has held the lock of the study {self.shown} for {LOCK_S:g} s. That "
+                    "process may be suspended. Resume or kill it."
                 )
             time.sleep(0.01)
         with lock:
@@ -189,7 +189,7 @@ class Storage:
             journal = JournalFileBackend(str(path), _JournalGuard(path))
             with path.open("rb") as file:  # Optuna skips an unreadable last line, even if it is the only one
                 if file.peek(1)[:1] not in (b"", b"{"):
-                    raise ValueError("not a journal file")
+                    raise ValueError("the file is not an Optuna journal")
                 if any(map(is_too_deep, file)):
                     raise ValueError(TOO_DEEP)
             self._backend = JournalStorage(journal)
@@ -202,8 +202,8 @@ class Storage:
         except WeftError:
             raise
         except OSError as error:
-            cure = remedy_for(error) or "The study needs a file system that supports locks (flock)"
-            raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
+            remedy = remedy_for(error) or "The study needs a file system that supports locks (flock)"
+            raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {remedy}.") from error
         # each database driver has its own exceptions, and a damaged journal can raise anything
         except Exception as error:
             cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
@@ -216,6 +216,6 @@ class Storage:
                     + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
                 ) from None  # the driver's error may quote the password
             raise RunFolderError(
-                f"{str(self.folder / JOURNAL)!r} is damaged or is not a Weft study ({why}). Restore it, or choose "
-                "another --study. The runs in its folder are not affected."
+                f"{str(self.folder / JOURNAL)!r} is damaged or is not a Weft study ({why}). Restore it from a backup, "
+                "or choose another --study. The run folders of the trials are not affected."
             ) from error

@@ -409,20 +409,29 @@ def stamp(k: float, form: str = "%Y-%m-%dT%H:%M") -> str:
 SEVERAL: dict[str, tuple[list[str], str]] = {
     "in turn": (
         [f"{stamp(k // 2)},{'AB'[k % 2]}" for k in range(400)],
-        "for each 'place'. Keep the rows of one series, such as 'A'",
+        "for each value of column 'place'. Keep the rows of one series, such as 'A'",
     ),
-    "sensors in turn": ([f"{stamp(k // 3)},{k % 3 + 1}" for k in range(400)], "for each 'place'. Keep the rows of one"),
+    "sensors in turn": (
+        [f"{stamp(k // 3)},{k % 3 + 1}" for k in range(400)],
+        "for each value of column 'place'. Keep the rows of one",
+    ),
     "shops in turn, by day": (
         [f"{stamp(24 * (k // 3), '%Y-%m-%d')},{k % 3 + 1}" for k in range(400)],
-        "for each 'place'. Keep the rows of one",
+        "for each value of column 'place'. Keep the rows of one",
     ),
-    "one below the other": ([f"{stamp(k % 300)},{'AB'[k // 300]}" for k in range(600)], "for each 'place'"),
+    "one below the other": (
+        [f"{stamp(k % 300)},{'AB'[k // 300]}" for k in range(600)],
+        "for each value of column 'place'",
+    ),
     "with other times": (
         [f"{stamp(k % 300 - k // 300 * 500)},5" for k in range(600)],
         "jump back from 2023.* to 2022-12",
     ),
     "by year": ([f"{1990 + k % 30},{k // 30}" for k in range(600)], "jump back from 2019 to 1990"),
-    "more than are looked at first": ([f"{stamp(k // 300)},shop {k % 300}" for k in range(3000)], "for each 'place'"),
+    "more than are looked at first": (
+        [f"{stamp(k // 300)},shop {k % 300}" for k in range(3000)],
+        "for each value of column 'place'",
+    ),
     "the newest first": ([f"{stamp(-k % 300)},5" for k in range(600)], "jump back"),
 }
 

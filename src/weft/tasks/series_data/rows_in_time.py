@@ -107,9 +107,9 @@ class TimeOrder:
         times, name = self.cells(column), self._name(column)
         if other := series_key_column(times, others):
             raise DataError(
-                f"{self.table.path} contains several series: the times in column {name!r} repeat for each "
-                f"{self._name(other)!r}. Keep the rows of one series, such as {shortened(others[other][0])!r}. If "
-                "that column is the time of day, remove it."
+                f"{self.table.path} contains several series: the times in column {name!r} repeat for each value of "
+                f"column {self._name(other)!r}. Keep the rows of one series, such as {shortened(others[other][0])!r}. "
+                f"If {self._name(other)!r} holds the time of day, remove that column instead."
             )
         for some in ([time for time in times[:SAMPLE] if time], self._spread(column)):
             if jump := jump_back(some, order):

@@ -126,15 +126,15 @@ class _Column:
             return not_utf8(self.table.path, data, first + 1)
         what = f"contains {shortened(value)!r}" if value.strip() else "is empty"
         if is_missing and not value.strip() and (why := self.why_empty()):
-            cure = why
+            remedy = why
         elif is_missing:
-            cure = f"Fill in a finite number, or set {MISSING_OPTIONS}"
+            remedy = f"Fill in a finite number, or set {MISSING_OPTIONS}"
         else:
             some = [text_at(texts, k).strip() for k in range(0, len(texts), 1 + len(texts) // SAMPLE)]
             is_only = len(self.table.columns) == 1
-            cure = remedy_for(value, self.missing, self.table.columns[self.at], some, is_only_column=is_only)
+            remedy = remedy_for(value, self.missing, self.table.columns[self.at], some, is_only_column=is_only)
         line = first + line_of(data, self.numbered, self.key, value)
-        return DataError(f"{self.table.path}, line {line}, {self.label} {what}. {cure}.")
+        return DataError(f"{self.table.path}, line {line}, {self.label} {what}. {remedy}.")
 
 
 def _check_no_total(values: Values, path: str) -> None:
