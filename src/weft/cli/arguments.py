@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Annotated
 
 import typer
+
+from weft.config import CHECKED_STEPS
 
 TaskArgument = Annotated[
     str,
@@ -77,3 +80,9 @@ def data_option(data: str) -> str:
     path = os.path.abspath(data)  # the run may be resumed from another directory
     check_files_exist(path)
     return f"data={path}"
+
+
+def with_default_steps(args: list[str], place: int) -> str:
+    """Return ``args[place]``, with the default step count added if it is a ``--check-equivalence`` without a value."""
+    has_value = re.fullmatch(r"[-+]?[\d.]+", "".join(args[place + 1 : place + 2]))
+    return f"{args[place]}={CHECKED_STEPS}" if args[place] == "--check-equivalence" and not has_value else args[place]

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperCommand
 
-from weft.cli.arguments import PatternSettings
+from weft.cli.arguments import PatternSettings, with_default_steps
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
@@ -37,8 +36,7 @@ class LaunchCommand(TyperCommand):
         takes_value = {flag for each in self.params if not getattr(each, "is_flag", True) for flag in each.opts}
         args, place = list(args), 0
         while place < len(args) and args[place].startswith("-") and args[place] != "--":
-            if args[place] == "--check-equivalence" and not re.fullmatch(r"[-+]?\d+", "".join(args[place + 1 :][:1])):
-                args[place] += f"={CHECKED_STEPS}"
+            args[place] = with_default_steps(args, place)
             place += 1 + (args[place] in takes_value)
         return args
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -22,9 +21,9 @@ from weft.cli.arguments import (
     TaskArgument,
     TaskSettings,
     data_option,
+    with_default_steps,
 )
 from weft.cli.console import PipedConsole, Terminal, open_terminal, print_json
-from weft.config import CHECKED_STEPS
 from weft.errors import ConfigError
 from weft.settings.run_settings import takes_settings
 
@@ -37,10 +36,7 @@ class TrainingCommand(TyperCommand):
     """A command that lets ``--check-equivalence`` omit its value, which Typer does not support."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        for here, arg in enumerate(args):
-            if arg == "--check-equivalence" and not re.match(r"[-+]?\d", "".join(args[here + 1 : here + 2])):
-                args = [*args[:here], f"{arg}={CHECKED_STEPS}", *args[here + 1 :]]
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, [with_default_steps(args, place) for place in range(len(args))])
 
 
 def _training_command(act: Callable[[Config, Session, Terminal, Path | None], None]) -> Callable[..., None]:

@@ -52,7 +52,7 @@ def open_folder(
     }
     now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
     was, now = was | before.settings, now | dict(settings)
-    if before.code != code:
+    if before.task == task and before.code != code:
         raise RunFolderError(
             f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
             "comparable with the saved ones. Choose another --run-dir."

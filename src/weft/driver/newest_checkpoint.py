@@ -36,7 +36,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> NewestCheckpoint | None:
     """Return the latest intact checkpoint, or None if none was saved. Damaged ones are skipped with a warning."""
-    reply = call(session, observer, "weft.runtime.main:find_checkpoint", {"run_dir": str(folder.path)})
+    payload = {"run_dir": str(folder.path)}
+    reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")
     skipped = reply.pop("skipped")
     for reason in skipped:
         observer.on_event(

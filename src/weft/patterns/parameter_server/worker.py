@@ -147,7 +147,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 else:
                     transfer.take(connection.pull(order.version, exact=pattern.predicts))
                 if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
-                    connection.endpoint.look((), "a look")
+                    connection.endpoint.look((), "a check for messages")
                 pulled = time.perf_counter()
                 lookup.begin(order.version)
                 if isinstance(order, m.Evaluate):
