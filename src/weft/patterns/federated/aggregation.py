@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 from weft.aggregate.combine import Combine
 from weft.errors import TaskError
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client_selection import ClientSelection
+from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
@@ -29,21 +29,22 @@ class ClientWeights(NamedTuple):
     update: dict[int, float]  # for the sum of updates
 
 
-def client_weights(selection: ClientSelection, selected: Round, optimizer: torch.optim.Optimizer) -> ClientWeights:
-    """Compute each client's weight, either in proportion to its number of examples or uniformly.
+def client_weights(
+    pattern: Federated, selected: Round, examples: Sequence[int], requests: Callable[[int], Request]
+) -> ClientWeights:
+    """Compute each client's weight, either in proportion to its number of ``examples`` or uniformly.
 
     With FedBuff, an update that started from a stale model gets a smaller weight. With FedNova, so does an update from
-    a client that took more local steps.
+    a client that took more local steps. ``requests`` returns what the server asks of a client.
     """
-    pattern, clients = selection.pattern, selected.clients
-    examples = [selection.num_examples[client] for client in clients]
+    clients = selected.clients
     of_loss = of_update = update_weights(examples, pattern.counts).tolist()
     if pattern.normalise:
-        steps = list(selection.steps.values())
-        distances = effective_steps(optimizer, max(steps))
+        steps = [requests(client).steps for client in clients]
+        distances = effective_steps(requests(clients[0]).options[0], max(steps))
         of_update = update_weights(examples, pattern.counts, [distances[number] for number in steps]).tolist()
     if selected.begins:
-        staleness = [selection.number - version for version in selected.begins]
+        staleness = [requests(clients[0]).round - version for version in selected.begins]
         of_update = [weight / math.sqrt(1 + late) for weight, late in zip(of_update, staleness, strict=True)]
     return ClientWeights(dict(zip(clients, of_loss, strict=True)), dict(zip(clients, of_update, strict=True)))
 

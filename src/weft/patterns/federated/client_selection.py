@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from weft.patterns.context import Context
+from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import client_traffic, iter_rounds
@@ -34,16 +35,25 @@ class ClientSelection:
         self.tally = RoundStats(len(num_examples))
         self.number = first_round
         self.steps: dict[int, int] = {}  # by client, for the current round
+        self.options: Sequence[Mapping[str, Any]] = ()
         self._full_steps = [pattern.steps_of(number, ctx.config.batch) for number in num_examples]
         self._rounds = itertools.islice(iter_rounds(pattern, ctx.facts, ctx.config), first_round, None)
         self._looked_ahead = deque[Round]()
 
-    def start_round(self, number: int) -> Round:
-        """Advance to round ``number`` and return it. Rounds must be started in order."""
+    def start_round(self, number: int, options: Sequence[Mapping[str, Any]]) -> Round:
+        """Advance to round ``number``, in which the clients' optimizer has these ``options``, and return the round.
+
+        Rounds must be started in order.
+        """
         selected = self._looked_ahead.popleft() if self._looked_ahead else next(self._rounds)
         self.tally.add(selected)
         self.number, self.steps = number, self._steps_of(selected)
+        self.options = options
         return selected
+
+    def request(self, client: int) -> Request:
+        """Return the server's request to a client of the current round."""
+        return Request(self.number, self.steps[client], self.options, self.pattern.prox + self.pattern.dynamic)
 
     def steps_ahead(self) -> Iterator[tuple[int, dict[int, int]]]:
         """Yield ``(round, steps by client)`` for this worker's clients in the current round and all later ones."""

@@ -34,7 +34,10 @@ class ClientUpdates(NamedTuple):
 
     def finite_only(self) -> ClientUpdates:
         """Return the updates without the clients whose loss or update is non-finite."""
-        rows = [row for row, finite in enumerate(self.are_finite()) if finite]
+        return self.select([row for row, finite in enumerate(self.are_finite()) if finite])
+
+    def select(self, rows: list[int]) -> ClientUpdates:
+        """Return the updates in ``rows``, which must be in ascending order."""
         if len(rows) == len(self.clients):
             return self
         clients, losses = [self.clients[row] for row in rows], [self.losses[row] for row in rows]

@@ -10,8 +10,10 @@ from torch import Tensor, nn
 
 from weft.codecs.base import Codec, Keys
 from weft.codecs.factory import build_codec
-from weft.codecs.spec import Spec, is_compressed
+from weft.codecs.spec import NONE, Spec, is_compressed, parse
+from weft.data.seeding import key_int
 from weft.patterns.federated.client_state import ClientState
+from weft.patterns.federated.client_updates import ClientUpdates
 
 SERVER = 0  # the server's ID in random keys; client IDs start at 1
 
@@ -85,3 +87,18 @@ class ClientCompression:
                 tensor.copy_(arrived.view(tensor.shape))
         if self.unsent is not None and client is not None:
             self.unsent.put(client, left)
+
+    def transmit_updates(self, updates: ClientUpdates, number: int) -> ClientUpdates:
+        """Apply ``transmit`` to each client's update."""
+        for row, client in enumerate(updates.clients):
+            self.transmit([update[row] for update in updates.updates], number, client)
+        return updates
+
+
+def make_compression(
+    codec: str, params: Mapping[str, nn.Parameter], staying: Collection[str], seed: int, rounds: int = 0
+) -> ClientCompression | None:
+    """Create the compression for the option value ``codec``, or return None for "none". ``seed`` is the run's seed."""
+    if codec == NONE:
+        return None
+    return ClientCompression(params, parse(codec), staying, seed=key_int(seed, "codec"), rounds=rounds, feedback=True)

@@ -10,17 +10,11 @@ from torch import Tensor
 from weft.comm.link import Link
 from weft.config import COMMON_PART
 from weft.errors import TaskError
-from weft.patterns.aspects import CLIENTS, OWN, PAST, SERVED, UNSENT
+from weft.patterns.aspects import CLIENTS, OWN, UNSENT
 from weft.patterns.federated.aggregation import combine_robustly
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica
-from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.optimizers.optimizer_state import (
-    load_optimizer_state_by_name,
-    optimizer_state_by_name,
-    options_of,
-)
 from weft.patterns.update import Update
 
 if TYPE_CHECKING:
@@ -42,14 +36,14 @@ class ClientMean(GradientAllReduce):
         replica = self.federated
         if replica.corrections is not None:
             replica.corrections.update_server(len(replica.selection.num_examples), list(update.tensors()))
-        if len(replica.update_sum.per_client):
+        if len(replica.server.sum.per_client):
             self._replace_mean(update)
         return update
 
     def _replace_mean(self, update: Update) -> None:
         """Replace the mean in ``update`` with the robust aggregate of all client updates."""
         replica, at = self.federated, 0
-        per_client, clients = replica.update_sum.per_client, replica.update_sum.clients
+        per_client, clients = replica.server.sum.per_client, replica.server.sum.clients
         if self.link.world > 1:
             self.link.all_reduce([per_client])  # each row is nonzero on at most one worker
         combined = combine_robustly(replica.pattern.combine, per_client, clients, replica.liars, replica.step)
@@ -72,13 +66,9 @@ class ClientMean(GradientAllReduce):
 
     def state(self) -> dict[str, Any]:
         replica = self.federated
-        state = super().state() | {"tally": replica.selection.tally.state()}
-        if replica.pattern.server.is_stateful:
-            state[SERVED] = optimizer_state_by_name(replica.optimizer, replica.params)
+        state = super().state() | {"tally": replica.selection.tally.state()} | replica.server.state()
         if replica.corrections is not None:
             state[CLIENTS] = replica.corrections.named(replica.corrections.server)
-        if replica.pattern.buffer:
-            state[PAST] = {str(version): kept for version, kept in replica.global_model.versions.items()}
         return state
 
     def own_state(self) -> dict[str, Any]:
@@ -99,13 +89,9 @@ class ClientMean(GradientAllReduce):
         super().load(resume)
         replica, saved = self.federated, resume.parts[COMMON_PART]["exchange"]
         replica.selection.tally.load(saved["tally"])
-        if SERVED in saved and replica.pattern.server.is_stateful:
-            options = options_of(replica.optimizer)
-            load_optimizer_state_by_name(replica.optimizer, replica.params, saved[SERVED])
-            set_options(replica.optimizer, options)  # this run's hyperparameters override the saved ones
+        replica.server.load(saved)
         if CLIENTS in saved and replica.corrections is not None:
             replica.corrections.load(saved[CLIENTS])
-        replica.global_model.versions = {int(version): kept for version, kept in saved.get(PAST, {}).items()}
         for kind, kept in self._client_states().items():
             parts = (part[kind] for part in resume.parts.values() if kind in part)
             kept.load(parts, replica.selection.simulated_here)

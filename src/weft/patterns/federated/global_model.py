@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import torch
-from torch import Tensor
+from collections.abc import Mapping
 
-from weft.codecs.spec import NONE, parse
-from weft.data.seeding import key_int
+import torch
+from torch import Tensor, nn
+
 from weft.patterns.federated.client_updates import stacked_zeros
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Round
-from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.replica import Replica
 
 
 class GlobalModel:
@@ -22,21 +20,26 @@ class GlobalModel:
     is kept until its clients have reported.
     """
 
-    def __init__(self, replica: Replica, pattern: Federated) -> None:
-        self.params: list[Tensor] = list(replica.params.values())
-        self.buffers = list(replica.running.values())
+    def __init__(
+        self,
+        params: Mapping[str, nn.Parameter],
+        running: Mapping[str, Tensor],
+        optimizer: torch.optim.Optimizer,
+        compression: ClientCompression | None = None,
+    ) -> None:
+        """Track the trainable ``params`` and ``running`` buffers of a model that ``optimizer`` trains.
+
+        ``compression`` is the codec for the parameters that clients download.
+        """
+        self.named, self.compression = params, compression
+        self.params: list[Tensor] = list(params.values())
+        self.buffers = list(running.values())
         #: PyTorch's fused optimizers assume contiguous memory, and silently give wrong results on views of a shared
         #: buffer.
-        self.separate = any(group.get("fused") for group in replica.optimizer.param_groups)
+        self.separate = any(group.get("fused") for group in optimizer.param_groups)
         self.start_flat, start = stacked_zeros(self.params, 1, self.separate)
         self.start = [t[0] for t in start]
         self.start_buffers = [b.clone() for b in self.buffers]
-        self.compression: ClientCompression | None = None
-        if pattern.compress_values != NONE:
-            spec, seed = parse(pattern.compress_values), key_int(replica.seed, "codec")
-            self.compression = ClientCompression(
-                replica.params, spec, replica.ctx.facts.federated.personal_params, seed=seed
-            )
         self.versions: dict[int, list[Tensor]] = {}  # by the number of completed rounds
         self.late: dict[int, int] = {}  # the starting version of each stale client in this round
         self._uncompressed: list[Tensor] = []

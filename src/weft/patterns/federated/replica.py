@@ -1,11 +1,11 @@
 """One round of federated learning on a worker.
 
-Each worker simulates a subset of the clients. A round passes through these modules:
+Each worker simulates a subset of the clients, and holds a copy of the server. A round passes through these modules:
 
     client_selection   selects the clients, as sampled by the ``rounds`` module
-    global_model       provides the model that they receive
-    local_training     trains them, one at a time (sequential) or many at once (vectorized)
-    upload             sends their updates
+    server             publishes the global model
+    client             trains on its own examples, one client at a time (sequential) or many at once (vectorized)
+    upload             turns the result into the update that the client sends
     aggregation        sums the updates of this worker's clients
     exchange           sums over all workers, after which the server optimizer steps
 
@@ -21,8 +21,10 @@ from typing import Any, cast
 
 import torch
 
+from weft.data.partition import Indices
 from weft.patterns.context import Context
-from weft.patterns.federated.aggregation import UpdateSum, client_weights
+from weft.patterns.federated.aggregation import client_weights
+from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
 from weft.patterns.federated.client.control_variates import make_corrections
 from weft.patterns.federated.client.local_training import LocalTraining
@@ -31,13 +33,14 @@ from weft.patterns.federated.client.sequential import SequentialClients
 from weft.patterns.federated.client.upload import Upload
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.device_simulation import HOUR_S
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.server_optimizer import make_server
+from weft.patterns.federated.server import FederatedServer
 from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.patterns.training.client_data import clients_of, validation_indices
-from weft.patterns.training.optimizers.elementwise_optimizers import unwrapped_step
+from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
 
@@ -56,32 +59,52 @@ class FederatedReplica(Replica):
             self.train, self.test_batches.dataset, self.task, ctx.config, pattern.clients, examples
         )
         self.selection = ClientSelection(ctx, pattern, [len(own) for own in examples], self.step)
-        self.global_model = GlobalModel(self, pattern)
-        self.local_training = LocalTraining(self, self.global_model, self.selection, examples)
+        staying = ctx.facts.federated.personal_params
+        download = make_compression(pattern.compress_values, self.params, staying, self.seed)
+        global_model = GlobalModel(self.params, self.running, self.optimizer, download)
         self.corrections = make_corrections(pattern, self.params, ctx.link)
-        self.personal = (
-            PersonalModels(self, pattern, self.local_training) if pattern.personal.has_personal_params else None
+        self.personal = PersonalModels(self, pattern, global_model) if pattern.personal.has_personal_params else None
+        parts = self.personal if pattern.personal.parts else None
+        self.upload = Upload(
+            make_compression(pattern.compress, self.params, staying, self.seed, ctx.total_steps),
+            parts.keep_parts if parts is not None else None,
         )
-        personal_parts = self.personal if pattern.personal.parts else None
-        self.upload = Upload(self, pattern, personal_parts)
+        self.training = self._make_training(global_model)
+        self.clients = [Client(number, own, self.training, self.upload) for number, own in enumerate(examples)]
+        self.evaluation = ClientEvaluation(self, pattern, held_out, self.clients, self.personal)
         self.liars = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, len(examples))
         rows = pattern.drawn(len(examples)) if pattern.combine.robust or self.liars else 0
-        self.update_sum = UpdateSum(pattern, self.global_model, rows, self.corrections)
-        self.evaluation = ClientEvaluation(self, pattern, held_out, self.local_training, self.personal)
-        # local_training holds the clients' optimizer
-        self.optimizer = make_server(pattern.server, self.params.values())
-        self.step_server = unwrapped_step(self.optimizer)
-        self.train_clients: Callable[[Sequence[int]], Iterator[ClientUpdates]]
+        self.server = FederatedServer(pattern, global_model, rows, self.corrections)
+        self.optimizer = self.server.optimizer  # self.training keeps the task's optimizer
+        self.replies: Callable[[Sequence[int]], Iterator[ClientUpdates]]
         if pattern.why_sequential(ctx.facts, ctx.total_steps):
-            one_by_one = SequentialClients(pattern, self.local_training, personal_parts, self.corrections)
-            self.train_clients = one_by_one.train
+            self.replies = SequentialClients(self.clients, self.selection, parts, self.corrections).replies
         else:
-            from weft.patterns.federated.client.vectorized import (
-                VectorizedClients,  # imported lazily because it takes a second
-            )
+            from weft.patterns.federated.client.vectorized import VectorizedClients  # the import takes a second
 
-            side_by_side = VectorizedClients(pattern, self.local_training, personal_parts, self.corrections)
-            self.train_clients = side_by_side.train
+            self.replies = VectorizedClients(self.clients, self.selection, parts, self.corrections).replies
+
+    def _make_training(self, global_model: GlobalModel) -> LocalTraining:
+        # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]
+        return LocalTraining(
+            task=self.task,
+            model=self.model,
+            global_model=global_model,
+            optimizer=self.optimizer,
+            load=self._load,
+            batch=self.ctx.config.batch,
+            seed=self.seed,
+            least_examples=self.ctx.facts.least_examples,
+            check_writes=self.check_task_writes,
+        )
+
+    def _load(self, indices: Indices) -> Any:
+        """Load the batch with these indices, and count the time as data loading."""
+        begun = time.perf_counter()
+        batch = self.feed.batch(indices)
+        self.report.data_s += time.perf_counter() - begun
+        return batch
 
     def _training_set(self, train: Any) -> Any:
         config = self.ctx.config
@@ -93,36 +116,34 @@ class FederatedReplica(Replica):
     @torch.no_grad()
     def gradients(self) -> Update:
         """Train this worker's clients for one round, and return the negated sum of their updates as a gradient."""
-        begun = time.perf_counter()
-        selected = self.selection.start_round(self.step)
-        clients = [client for client in selected.clients if client in self.selection.simulated_here]
+        begun, selection = time.perf_counter(), self.selection
+        selected = selection.start_round(self.step, options_of(self.training.optimizer))
+        clients = [client for client in selected.clients if client in selection.simulated_here]
+        examples = [selection.num_examples[client] for client in selected.clients]
 
-        self.global_model.send(self.step, selected)
-        self.local_training.start_round()
-        self.update_sum.start_round(selected, client_weights(self.selection, selected, self.local_training.optimizer))
-        not_finite = set[int]()
-        for trained in self.train_clients(clients):
-            sent = self.upload.send(trained)
-            self.update_sum.add(sent)
-            not_finite |= {*trained.clients} - {*sent.clients}
+        self.server.start_round(
+            self.step, selected, client_weights(self.pattern, selected, examples, selection.request)
+        )
+        for reply in self.replies(clients):
+            self.server.receive(reply)
         if self.personal is not None and self.pattern.personal.rule == "ditto":
             for client in clients:
-                self.personal.train_personal_model(client)
-        self.global_model.end_round(selected)
-        self.update_sum.buffers.load_into_model(self.update_sum.weight)
+                self.personal.train_personal_model(self.clients[client], selection.request(client))
+        self.server.end_round()
 
-        if not_finite:
-            who = ", ".join(map(str, sorted(not_finite)))
-            if len(not_finite) == 1:
-                text = f"Round {self.step + 1}: dropped the non-finite update of client {who}."
-            else:
-                text = f"Round {self.step + 1}: dropped the non-finite updates of clients {who}."
-            self.ctx.emit("warning", text=text)
+        self._warn_of_dropped_updates()
         return self._reported(begun)
+
+    def _warn_of_dropped_updates(self) -> None:
+        if dropped := sorted(self.upload.non_finite):
+            what = "update of client" if len(dropped) == 1 else "updates of clients"
+            text = f"Round {self.step + 1}: dropped the non-finite {what} {', '.join(map(str, dropped))}."
+            self.ctx.emit("warning", text=text)
+        self.upload.non_finite.clear()
 
     def _reported(self, begun: float) -> Update:
         """Record the round's statistics, and return the sum of updates as a gradient."""
-        total, report = self.update_sum, self.report
+        total, report = self.server.sum, self.report
         self.total_examples, self.drawn = 1.0, total.weight
         report.losses, report.weights = [total.loss], [total.weight]
         report.examples = self.selection.examples_drawn()
@@ -130,9 +151,8 @@ class FederatedReplica(Replica):
         gradients = zip(self.params, total.sums, strict=True)
         return Update({name: Dense(t) for name, t in gradients}, total.weight, self.step, self.ctx.rank)
 
-    @torch.no_grad()
     def step_optimizer(self) -> None:
-        self.step_server()
+        self.server.step()
 
     def evaluate(self) -> dict[str, float]:
         metrics = super().evaluate()

@@ -53,14 +53,13 @@ def make_server(server: Server, params: Iterable[nn.Parameter]) -> torch.optim.O
     return AdaptiveServerOptimizer(params, server.rule, server.lr, server.momentum, server.beta2, server.tau)
 
 
-def effective_steps(optimizer: torch.optim.Optimizer, most: int) -> list[float]:
+def effective_steps(group: Mapping[str, Any], most: int) -> list[float]:
     """Return FedNova's effective number of steps for each local step count from 0 to ``most``.
 
-    This is the distance that SGD moves with the momentum settings of ``optimizer``, if the gradient and the learning
+    This is the distance that SGD moves with the momentum settings of ``group``, if the gradient and the learning
     rate are both 1. Without momentum, it equals the step count.
     """
     probe = nn.Parameter(torch.zeros((), dtype=torch.float64))
-    group = optimizer.param_groups[0]
     same = {name: group[name] for name in ("momentum", "dampening", "nesterov")}
     twin, found = torch.optim.SGD([probe], lr=1.0, **same), [0.0]
     for _ in range(most):

@@ -10,10 +10,12 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
-from weft.patterns.federated.client.local_training import LocalTraining
+from weft.patterns.federated.client.client import Client
+from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
+from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
 from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.training.running_buffers import discard_writes
@@ -32,11 +34,12 @@ class ClientEvaluation:
         replica: Replica,
         pattern: Federated,
         held_out: Sequence[Indices],
-        training: LocalTraining,
+        clients: Sequence[Client],
         personal: PersonalModels | None,
     ) -> None:
         self.replica, self.rule, self.held_out = replica, pattern.personal, held_out
-        self.training, self.personal = training, personal
+        self.clients, self.personal = clients, personal
+        self.training = clients[0].training
 
     @preserve_host_rng()
     @torch.no_grad()
@@ -87,9 +90,8 @@ class ClientEvaluation:
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
         personal_totals = Totals(replica.task, replica.ctx.facts.sums)
         global_model.set_start()
-        self.training.start_round()
         for row, client in enumerate(clients):
-            if client not in self.training.selection.simulated_here:
+            if client % replica.ctx.world != replica.ctx.rank:
                 continue
             if not self.rule.parts:
                 found[0, row] = torch.tensor([1.0, *self._evaluate_model(client).summary().values()])
@@ -116,5 +118,6 @@ class ClientEvaluation:
         """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""
         if self.personal is not None:
             return self.personal.load_into_model(client)
-        self.training.train(client, epochs=self.rule.epochs)
+        steps = self.rule.epochs * -(-len(self.clients[client].examples) // self.training.batch)
+        self.clients[client].train(Request(self.replica.step, steps, options_of(self.training.optimizer)))
         return True

@@ -8,9 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
-from weft.patterns.federated.client.local_training import LocalTraining
+from weft.patterns.federated.client.client import Client
+from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.replica import Replica
 
@@ -50,8 +52,8 @@ def personal_parameter_names(model: nn.Module, rule: str) -> list[str]:
 class PersonalModels:
     """The parameters that each client keeps for itself: some layers (FedBN, FedPer) or a complete model (Ditto)."""
 
-    def __init__(self, replica: Replica, pattern: Federated, training: LocalTraining) -> None:
-        self.training, self.global_model, self.pull = training, training.global_model, pattern.personal.pull
+    def __init__(self, replica: Replica, pattern: Federated, global_model: GlobalModel) -> None:
+        self.global_model, self.pull = global_model, pattern.personal.pull
         places = {name: k for k, name in enumerate(replica.params)}
         names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.federated.personal_params
         like: dict[str, Tensor] = {name: replica.params[name] for name in names}
@@ -84,18 +86,19 @@ class PersonalModels:
         """Restore the server's values as the starting point for the next client."""
         torch._foreach_copy_(self.start, self.received)
 
-    def keep_parts(self, trained: ClientUpdates) -> None:
+    def keep_parts(self, trained: ClientUpdates, number: int) -> ClientUpdates:
         """Store each client's trained personal layers, and zero their updates so that they stay on the client."""
         for row, client in enumerate(trained.clients):
             updates = [trained.updates[place][row] for place in self.places]
             start = self.kept.get(client, self.start)[: len(updates)]
             self.kept.put(client, [*torch._foreach_add(start, updates), *self.model[len(updates) :]])
             torch._foreach_zero_(updates)
+        return trained
 
-    def train_personal_model(self, client: int) -> None:
+    def train_personal_model(self, client: Client, request: Request) -> None:
         """Train the client's personal model with a proximal term toward the global model (Ditto)."""
-        self.load_into_model(client)  # a new client starts from the global model
-        loss = self.training.train(client, self.pull).loss
+        self.load_into_model(client.number)  # a new client starts from the global model
+        loss = client.train(request._replace(pull=self.pull)).loss
         if math.isfinite(loss) and all(t.isfinite().all() for t in self.model):
-            self.kept.put(client, self.model)
+            self.kept.put(client.number, self.model)
         self.global_model.restore()

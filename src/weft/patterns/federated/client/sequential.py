@@ -1,38 +1,35 @@
-"""Sequential training of a worker's clients on a single model. See ``vectorized`` for the batched version."""
+"""Sequential simulation of a worker's clients on a single model. See ``vectorized`` for the batched version."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import torch
-
+from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
+from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates
-from weft.patterns.federated.pattern import Federated
 
 
 class SequentialClients:
-    """A trainer that runs one client at a time and restores the model in between."""
+    """A simulator that runs one client at a time and restores the model in between."""
 
     def __init__(
         self,
-        pattern: Federated,
-        training: LocalTraining,
+        clients: Sequence[Client],
+        selection: ClientSelection,
         personal_parts: PersonalModels | None,
         corrections: DriftCorrection | None,
     ) -> None:
-        self.training, self.personal_parts, self.corrections = training, personal_parts, corrections
-        self.pull = pattern.prox + pattern.dynamic
+        self.clients, self.selection = clients, selection
+        self.personal_parts, self.corrections = personal_parts, corrections
 
-    def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
-        """Train the clients one at a time, and yield the update of each.
+    def replies(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
+        """Train the clients one at a time, and yield the reply of each.
 
         An update shares memory with the model, so it is only valid until the iterator advances.
         """
-        global_model, parts = self.training.global_model, self.personal_parts
-        number = self.training.replica.step
+        global_model, parts = self.clients[0].training.global_model, self.personal_parts
         for client in clients:
             if client in global_model.late:
                 global_model.load_version(global_model.late[client])
@@ -40,13 +37,9 @@ class SequentialClients:
                 parts.enter(client)
             if self.corrections is not None:
                 self.corrections.start_clients([client])
-            trained = self.training.train(client, self.pull, self.corrections)
-            torch._foreach_sub_(global_model.params, global_model.start)
-            if trained.weight:
-                updates = [p.detach()[None] for p in global_model.params]
-                yield ClientUpdates([client], [trained.loss], updates, [trained.weight])
+            yield self.clients[client].reply(self.selection.request(client), self.corrections)
             if parts is not None:
                 parts.leave()
             if client in global_model.late:
-                global_model.load_version(number)
+                global_model.load_version(self.selection.number)
             global_model.restore()

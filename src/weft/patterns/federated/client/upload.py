@@ -1,38 +1,42 @@
-"""The upload of client updates to the server."""
+"""The chain of stages that an update passes through before it leaves a client."""
 
 from __future__ import annotations
 
-from weft.codecs.spec import NONE, parse
-from weft.data.seeding import key_int
-from weft.patterns.federated.client.personalization import PersonalModels
+from collections.abc import Callable
+
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import ClientCompression
-from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.replica import Replica
+
+#: Transforms the updates of a round, given its zero-based number. A stage may work in place.
+Stage = Callable[[ClientUpdates, int], ClientUpdates]
 
 
 class Upload:
-    """A simulated upload of client updates, which leaves out personal layers and applies compression."""
+    """An ordered chain of stages: drop non-finite updates, keep personal layers, and compress.
 
-    def __init__(self, replica: Replica, pattern: Federated, personal_parts: PersonalModels | None) -> None:
-        self.replica, self.personal_parts = replica, personal_parts
-        self.compression: ClientCompression | None = None
-        if pattern.compress != NONE:
-            own, seed, rounds = (
-                replica.ctx.facts.federated.personal_params,
-                key_int(replica.seed, "codec"),
-                replica.ctx.total_steps,
-            )
-            spec = parse(pattern.compress)
-            self.compression = ClientCompression(replica.params, spec, own, seed=seed, rounds=rounds, feedback=True)
+    Args:
+        compression: The codec for updates, if any.
+        keep_personal: A stage that removes the layers that stay on the client.
+    """
 
-    def send(self, trained: ClientUpdates) -> ClientUpdates:
-        """Return the updates as the server receives them. Non-finite updates are dropped."""
-        updates = trained.finite_only()
-        if self.personal_parts is not None:
-            self.personal_parts.keep_parts(updates)
-        if self.compression is None:
-            return updates
-        for row, client in enumerate(updates.clients):
-            self.compression.transmit([update[row] for update in updates.updates], self.replica.step, client)
-        return updates.finite_only()  # a codec with a narrow range can overflow
+    def __init__(self, compression: ClientCompression | None, keep_personal: Stage | None = None) -> None:
+        self.compression = compression
+        self.non_finite = set[int]()  # the clients whose updates were dropped; the caller clears it
+        self.stages: list[Stage] = [self._drop_non_finite]
+        if keep_personal is not None:
+            self.stages.append(keep_personal)
+        if compression is not None:
+            self.stages += [compression.transmit_updates, self._drop_non_finite]  # a narrow codec can overflow
+
+    def send(self, updates: ClientUpdates, number: int) -> ClientUpdates:
+        """Return the updates of round ``number`` as the server receives them."""
+        for stage in self.stages:
+            if updates.clients:
+                updates = stage(updates, number)
+        return updates
+
+    def _drop_non_finite(self, updates: ClientUpdates, number: int) -> ClientUpdates:
+        finite = updates.finite_only()
+        if finite is not updates:
+            self.non_finite |= {*updates.clients} - {*finite.clients}
+        return finite

@@ -19,13 +19,13 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
 from weft.errors import TaskError
+from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.traced_graph import Traced, compiled, simplified
 from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
+from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
-from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.task import Task, count_examples
@@ -126,21 +126,21 @@ def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], An
 
 
 class VectorizedClients:
-    """A trainer that stacks as many of a worker's clients as fit in the memory budget."""
+    """A faster equivalent of ``SequentialClients``, which stacks as many clients as fit in the memory budget."""
 
     def __init__(
         self,
-        pattern: Federated,
-        training: LocalTraining,
+        clients: Sequence[Client],
+        selection: ClientSelection,
         personal_parts: PersonalModels | None,
         corrections: DriftCorrection | None,
     ) -> None:
-        self.training, self.global_model, self.replica = training, training.global_model, training.replica
+        training, self.upload = clients[0].training, clients[0].upload
+        self.training, self.global_model, self.selection = training, training.global_model, selection
         self.personal_parts, self.corrections = personal_parts, corrections
-        self.pull = pattern.prox + pattern.dynamic
-        rows = pattern.rows(self.replica.ctx.facts)
-        self.turns = GroupBatches(training, rows)
-        self.step = VectorizedStep(Loss(self.replica.task, self.replica.model), list(self.replica.params))
+        rows = selection.pattern.rows(selection.ctx.facts)
+        self.turns = GroupBatches(training, selection, [client.examples for client in clients], rows)
+        self.step = VectorizedStep(Loss(training.task, training.model), list(self.global_model.named))
         self.step_optimizer = unwrapped_step(training.optimizer)
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
         self.groups = [[places[id(p)] for p in group["params"]] for group in training.optimizer.param_groups]
@@ -148,7 +148,7 @@ class VectorizedClients:
         self.inputs: dict[int, list[Tensor]] = {}  # views of the first n clients' values, by n
         self.first: dict[int, list[nn.Parameter]] = {}  # the same views as parameters for the optimizer
 
-    def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
+    def replies(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
         """Train the clients in vectorized groups, and yield the updates of each group.
 
         All groups use the same memory, so the updates are only valid until the iterator advances.
@@ -157,11 +157,12 @@ class VectorizedClients:
         while left:
             turn = self.turns.next()
             left -= len(turn.clients)
-            yield self._train(turn)
+            yield self.upload.send(self._train(turn), self.selection.number)
 
     def _train(self, turn: ClientGroup) -> ClientUpdates:
         """Train one group of clients. Clients that finish early stay unchanged while the others continue."""
-        turns, corrections, clients, round_number = self.turns, self.corrections, turn.clients, self.replica.step
+        turns, corrections, clients = self.turns, self.corrections, turn.clients
+        request = self.selection.request(clients[0])
         others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
         start_rows, start_values = self._start(others)
         torch._foreach_copy_(self.rows, start_rows)
@@ -180,17 +181,17 @@ class VectorizedClients:
             gradients, losses = self.step(self.inputs[computed], batch, spec, weights)
             for p, gradient, start in zip(stepped, gradients, start_values, strict=True):
                 p.grad = gradient if computed == active else gradient[:active]
-                if self.pull:  # before the correction, because SCAFFOLD's control variates include this term
-                    p.grad.add_(p - start[:active], alpha=self.pull)
+                if request.pull:  # before the correction, because SCAFFOLD's control variates include this term
+                    p.grad.add_(p - start[:active], alpha=request.pull)
             if corrections is not None:
                 corrections.correct([cast(Tensor, p.grad) for p in stepped])
-            if number == 0 and round_number & (round_number + 1) == 0:
+            if number == 0 and request.round & (request.round + 1) == 0:
                 counts = turns.counts[turn.begin].tolist()
                 rows = {k: turns.indices[turn.begin, k, : counts[k]] for k in range(active) if k not in others}
                 self._check(rows, losses)
             self.step_optimizer()
             step_losses.append(losses[:active])
-        self.training.reset_optimizer()
+        self.training.reset_optimizer(request)
         self._detach_optimizer(stepped)
         counts = turns.counts[turn.begin : turn.begin + len(left), : len(clients)]
         sums, at, losses_of_all = np.zeros(len(clients)), 0, torch.cat(step_losses).double().cpu().numpy()
@@ -234,10 +235,10 @@ class VectorizedClients:
         ``drawn`` maps each row of ``losses`` to the example indices of that client's batch. The check is repeated in
         rounds 1, 2, 4, 8, ..., because the two losses may differ only on some batches.
         """
-        task = self.replica.task
+        task = self.training.task
         for row, indices in drawn.items():
             loss = float(losses[row])
-            alone = float(task.loss(self.replica.model, self.training.fetch(indices)))
+            alone = float(task.loss(self.training.model, self.training.load(indices)))
             if abs(alone - loss) > TOLERANCE.get(self.global_model.start[0].dtype, 1e-2) * (abs(alone) + 1):
                 raise TaskError(
                     f"{type(task).__name__}.loss is {alone:.6g} on a client's batch, but the mean of its per-example "

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_flatten
 from weft.data.partition import Indices
 from weft.data.seeding import shuffled
 from weft.patterns.federated.client.local_training import ROUND_BITS, LocalTraining
+from weft.patterns.federated.client_selection import ClientSelection
 
 PREFETCH_EXAMPLES = 4096  # examples loaded at once, unless a single step needs more
 SAMPLE_AHEAD_FACTOR = 4  # indices are cheap, so they are sampled this many times further ahead than examples are loaded
@@ -36,10 +37,12 @@ class GroupBatches:
     Short batches are padded with an example of the same client, which gets the weight 0.
     """
 
-    def __init__(self, training: LocalTraining, rows: int) -> None:
-        self.training, self.rows = training, rows
-        self.batch_size = training.replica.ctx.config.batch
-        self.examples = min(self.batch_size, max(map(len, training.examples)))  # the padded batch size
+    def __init__(
+        self, training: LocalTraining, selection: ClientSelection, owned: Sequence[Indices], rows: int
+    ) -> None:
+        self.training, self.selection, self.owned, self.rows = training, selection, owned, rows
+        self.batch_size = training.batch
+        self.examples = min(self.batch_size, max(map(len, owned)))  # the padded batch size
         self.ahead = max(1, PREFETCH_EXAMPLES // (rows * self.examples))  # steps that are loaded at once
         self.left = deque[ClientGroup]()
         self.indices: Indices = np.empty((0, 0, 0), np.int64)  # (steps, rows, examples)
@@ -58,7 +61,7 @@ class GroupBatches:
         piece, place = divmod(step, self.ahead)
         if piece != self.fetched:
             indices = self.indices[piece * self.ahead : (piece + 1) * self.ahead]
-            leaves, self.spec = tree_flatten(self.training.fetch(indices.reshape(-1)))
+            leaves, self.spec = tree_flatten(self.training.load(indices.reshape(-1)))
             self.leaves = [leaf.view(*indices.shape, *leaf.shape[1:]).unbind() for leaf in leaves]
             self.fetched = piece
         if rows == self.rows:
@@ -67,10 +70,10 @@ class GroupBatches:
 
     def _draw(self) -> None:
         """Group this worker's clients for the next few rounds, and sample the indices of their batches."""
-        training, size, seed = self.training, self.batch_size, self.training.replica.seed
+        training, size, seed = self.training, self.batch_size, self.training.seed
         keys, clients, steps, turn = list[int](), list[int](), list[int](), list[int]()
         number, total = 0, 0
-        for step, played in training.selection.steps_ahead():  # played maps each client to its number of steps
+        for step, played in self.selection.steps_ahead():  # played maps each client to its number of steps
             own = list(played)
             for first in range(0, len(own), self.rows):
                 part = own[first : first + self.rows]
@@ -81,7 +84,7 @@ class GroupBatches:
                 number, total = number + 1, total + max(steps[-len(part) :])
             if total >= SAMPLE_AHEAD_FACTOR * self.ahead:
                 break
-        own_items = [training.examples[client] for client in clients]
+        own_items = [self.owned[client] for client in clients]
         sizes, made_by, turn_of = np.asarray([len(each) for each in own_items]), np.asarray(steps), np.asarray(turn)
         order = np.lexsort((-made_by, turn_of))
         starts = np.searchsorted(turn_of, np.arange(number + 1))

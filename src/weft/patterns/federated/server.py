@@ -1,0 +1,74 @@
+"""The federated server, which aggregates client updates and steps the global model. It has no training data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from weft.patterns.aspects import PAST, SERVED
+from weft.patterns.federated.aggregation import ClientWeights, UpdateSum
+from weft.patterns.federated.client.control_variates import DriftCorrection
+from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.device_simulation import Round
+from weft.patterns.federated.global_model import GlobalModel
+from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.server_optimizer import make_server, set_options
+from weft.patterns.training.optimizers.elementwise_optimizers import unwrapped_step
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    options_of,
+)
+
+
+class FederatedServer:
+    """The server's side of a round. Call ``start_round``, ``receive`` for each reply, ``end_round`` and ``step``.
+
+    Args:
+        rows: The number of individual updates to keep for a robust rule, or 0 if their sum is enough.
+    """
+
+    def __init__(
+        self, pattern: Federated, model: GlobalModel, rows: int = 0, corrections: DriftCorrection | None = None
+    ) -> None:
+        self.pattern, self.model = pattern, model
+        self.sum = UpdateSum(pattern, model, rows, corrections)
+        self.optimizer = make_server(pattern.server, model.named.values())
+        self._step = unwrapped_step(self.optimizer)
+
+    def start_round(self, number: int, selected: Round, weights: ClientWeights) -> None:
+        """Publish the model for the clients of round ``number``, and reset the sums."""
+        self.selected = selected
+        self.model.send(number, selected)
+        self.sum.start_round(selected, weights)
+
+    def receive(self, updates: ClientUpdates) -> None:
+        if updates.clients:
+            self.sum.add(updates)
+
+    def end_round(self) -> None:
+        """Finish the sums, and write the mean of the clients' running buffers to the model."""
+        self.model.end_round(self.selected)
+        self.sum.buffers.load_into_model(self.sum.weight)
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Step the server optimizer. The parameters' gradients must hold the negated aggregate of the updates."""
+        self._step()
+
+    def state(self) -> dict[str, Any]:
+        state: dict[str, Any] = {}
+        if self.pattern.server.is_stateful:
+            state[SERVED] = optimizer_state_by_name(self.optimizer, self.model.named)
+        if self.pattern.buffer:
+            state[PAST] = {str(version): kept for version, kept in self.model.versions.items()}
+        return state
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        if SERVED in saved and self.pattern.server.is_stateful:
+            options = options_of(self.optimizer)
+            load_optimizer_state_by_name(self.optimizer, self.model.named, saved[SERVED])
+            set_options(self.optimizer, options)  # this run's hyperparameters override the saved ones
+        self.model.versions = {int(version): kept for version, kept in saved.get(PAST, {}).items()}
