@@ -33,8 +33,9 @@ def inner_product_attack(honest: Tensor, liars: int) -> Tensor:
 def alie_attack(honest: Tensor, liars: int) -> Tensor:
     """Return the honest mean with a shift that is too small to stand out among the honest updates.
 
-    This is "A little is enough" (Baruch et al. 2019, arXiv 1902.06156). With few attackers, the paper's formula gives
-    no shift, so this version requires only one honest update to be further from the mean.
+    This is the attack from "A little is enough" (Baruch et al. 2019, arXiv 1902.06156). The paper's formula gives no
+    shift when there are few attackers. This version instead uses the largest shift for which one honest update is still
+    expected to be further from the mean.
     """
     total = len(honest) + liars
     needed = min(total // 2 + 1 - liars, 1)  # honest updates that must be further from the mean

@@ -48,8 +48,12 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
 def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool = False) -> tuple[str, str]:
     """Return the transport that connects the workers, and the reason for choosing it.
 
-    ``apart`` is True if the workers share a machine but communicate over a virtual network. Raises Incompatible if the
-    requested ``link`` cannot work on this cluster.
+    Args:
+        link: The transport that the user requested, or "auto".
+        apart: Whether the workers share a machine but communicate over a virtual network.
+
+    Raises:
+        Incompatible: If the transport cannot work on this cluster.
     """
     place = pick_cluster(cluster)
     if apart and link == "auto" and world > 1:
@@ -76,7 +80,7 @@ def under_torchrun() -> bool:
 
 
 def rank_here() -> int:
-    """Return this process's rank in its launch, or 0 if it was started alone or the rank is unknown."""
+    """Return the rank that torchrun, srun or mpirun assigned to this process, or 0 if there is none."""
     try:
         rank = torchrun_variables(os.environ).get("RANK", "0")
     except ConfigError:
@@ -85,5 +89,5 @@ def rank_here() -> int:
 
 
 def is_follower(cluster: str) -> bool:
-    """Return True if this process belongs to a torchrun cluster and is not rank 0, which reports the progress."""
+    """Return True if ``cluster`` is "torchrun" and this process is not rank 0. Only rank 0 reports progress."""
     return cluster == "torchrun" and rank_here() != 0

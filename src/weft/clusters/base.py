@@ -90,7 +90,7 @@ class MemberSpec:
 
     @property
     def device(self) -> str:
-        """The device type that the preflight chose or, before the preflight, the one in the config."""
+        """The device type chosen by the preflight check, or the configured one if that check has not run yet."""
         source = self.payload.get("facts") or self.payload.get("config") or {}
         return str(source.get("device", "auto"))
 
@@ -224,9 +224,12 @@ class Session(ABC):
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
-        """Give processes started from now on the working directory and hash seed of the original run.
+        """Make new processes use the working directory and hash seed of the run that is being resumed.
 
-        Returns plan notes about anything that could not be restored. Call this only while no process is running.
+        Call this only while no process is running.
+
+        Returns:
+            Notes for the user about any settings that could not be restored.
         """
         return []
 
@@ -253,7 +256,7 @@ class Session(ABC):
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None: ...
 
     def respawn_process(self, member: MemberSpec) -> bool:
-        """Respawn an exited process of the latest ``start`` while the others run. Return False if unsupported."""
+        """Restart one exited process while the others keep running. Return False if the cluster does not support it."""
         return False
 
     @abstractmethod
@@ -262,7 +265,7 @@ class Session(ABC):
 
     @abstractmethod
     def ask(self) -> None:
-        """Request a snapshot of every process of the latest ``start``, including those that have exited.
+        """Request the state and stack trace of every process from the last ``start`` call, even if it has exited.
 
         ``poll`` then returns a ``ProcessSnapshot`` for each process whose host is reachable. The processes keep
         running.
@@ -337,7 +340,11 @@ class WorkerCall:
 
 
 def all_reduce_bytes_fn(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
-    """Return a function ``f(nbytes, world)`` that gives the bytes one rank sends in an all-reduce over these links."""
+    """Return a function ``f(nbytes, world)`` that computes how many bytes one rank sends in an all-reduce.
+
+    The function uses the transport and algorithm of the link in ``specs`` that has ``world`` ranks, or of the first
+    link if there is none of that size.
+    """
     by_world = {spec.world: spec for spec in reversed(specs)}
 
     def bytes_for(nbytes: int, world: int) -> int:
@@ -350,7 +357,12 @@ def all_reduce_bytes_fn(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
 
 
 def hosts_of(members: Sequence[int], hosts: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """Return a group's ranks, grouped by host. Rank r is the process ``members[r]``."""
+    """Return the ranks of a process group, grouped by the host on which they run.
+
+    Args:
+        members: Process IDs of the group, in rank order.
+        hosts: Process IDs on each host.
+    """
     rank_of = {member: rank for rank, member in enumerate(members)}
     by_host = [tuple(rank_of[m] for m in host if m in rank_of) for host in hosts]
     return tuple(ranks for ranks in by_host if ranks)

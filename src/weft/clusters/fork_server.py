@@ -1,11 +1,11 @@
 """A single-threaded process that imports torch once and forks workers, so that they start in milliseconds.
 
-The fork server never computes, because forked children hang if their parent has used torch's thread pools. It forks
-from its main thread, because the parent-death signal fires when the forking *thread* exits. No orphans remain: the fork
-server dies with the launcher (by that signal, or when its socket closes), and workers die with the fork server.
+The fork server never runs tensor operations, because forked children hang if their parent has used torch's thread
+pools. It forks from its main thread, because the parent-death signal fires when the forking *thread* exits. To avoid
+orphan processes, the fork server exits when the launcher does, and the workers exit when the fork server does.
 
-Run it as ``python -m weft.clusters.fork_server FD PARENT_PID``. It accepts the commands path, spread, start, start
-again, signal, ask and rest. It sends the events message, output, asked, exited, listens, refused and rests.
+Run it as ``python -m weft.clusters.fork_server FD PARENT_PID``, where FD is a socket connected to the launcher.
+``ProcessSession`` is the client that sends it commands and receives its events.
 """
 
 from __future__ import annotations
@@ -185,10 +185,10 @@ class GroupTransport:
 
 
 def namespace_for(member: int, standings: Sequence[NetworkNamespace]) -> NetworkNamespace | None:
-    """Return the network namespace of process ``member``. Processes are assigned to ``standings`` round-robin.
+    """Return the network namespace for process ``member``, chosen round-robin from the list ``standings``.
 
-    Returns None if there are no namespaces or ``member`` is negative, as it is for the preflight process. Such a
-    process stays in the fork server's network.
+    Return None if the list is empty or ``member`` is negative, as it is for the preflight process. The process then
+    stays in the fork server's namespace.
     """
     return standings[member % len(standings)] if standings and member >= 0 else None
 
@@ -393,7 +393,10 @@ class ForkServer:
         self.selector.register(out_read, selectors.EVENT_READ, lambda: self._on_output(child))
 
     def _ask(self) -> None:
-        """Collect and report the children's stacks. Wait at most ASK_S, because a stopped child cannot respond."""
+        """Send a stack trace of each child to the launcher.
+
+        This waits at most ``ASK_S`` seconds, because a stopped child cannot respond.
+        """
         asked = {child.answers: child for child in self.children.values() if child.member in self.pids}
         for child in asked.values():
             with contextlib.suppress(ProcessLookupError):

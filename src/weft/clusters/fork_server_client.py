@@ -85,7 +85,7 @@ class ProcessSession(Session):
         ]
 
     def spread(self, standings: Sequence[NetworkNamespace]) -> None:
-        """Assign processes started from now on to these network namespaces, round-robin. Pass () to stop doing so."""
+        """Place future processes in the given network namespaces, round-robin. An empty sequence turns this off."""
         self._send({"do": "spread", "standings": msgspec.to_builtins(standings)})
         self.apart = bool(standings)
 
@@ -148,9 +148,9 @@ class ProcessSession(Session):
         return False
 
     def wake(self, preload: Sequence[str]) -> bool:
-        """Prepare for a new run after ``rest``.
+        """Prepare an idle fork server for a new run.
 
-        Return False if the fork server has exited or has the wrong hash seed.
+        Return False if it cannot be reused, because it has exited or was started with a different hash seed.
         """
         if self.hash_seed != hash_seed_for(os.environ):
             return False
@@ -180,9 +180,9 @@ class ProcessSession(Session):
 
 
 def path_command(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
-    """Return the command that gives workers this process's ``sys.path``, and ``folder`` as their working directory.
+    """Return the fork server command that sets the workers' ``sys.path``, working directory and preloaded modules.
 
-    ``folder`` defaults to the current working directory.
+    The path is copied from this process. The working directory is ``folder``, or the current one if that is empty.
     """
     place = here()
     path = [entry or place for entry in sys.path]

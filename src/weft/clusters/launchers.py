@@ -31,10 +31,12 @@ ALONE = "To train in each process independently, add --cluster local."
 
 
 def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Return torchrun's variables, derived from those of srun or mpirun if necessary.
+    """Return the environment variables that torchrun sets, or their equivalents if srun or mpirun was used.
 
-    The result is empty if this process was started alone. Raises ConfigError if the environment does not say enough to
-    find the other processes.
+    The result is empty if no launcher was used, or if srun or mpirun started only one process.
+
+    Raises:
+        ConfigError: If the environment does not have enough information to find the other processes.
     """
     if MARK in environ:
         return environ
@@ -72,7 +74,7 @@ def _of_mpi(
 
 
 def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Derive torchrun's variables from those of srun. Return an empty dict if there is only one process.
+    """Translate srun's environment variables to torchrun's. Return an empty dict if there is only one process.
 
     SLURM_NTASKS is ignored in a batch script and in salloc's shell. There it gives the size of the allocation rather
     than the number of running processes.
@@ -152,10 +154,11 @@ def batch_job(environ: Mapping[str, str]) -> str:
 
 
 def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) -> Launch:
-    """Build the ``Launch`` that identifies a run from the variables of torchrun and Slurm.
+    """Return a ``Launch`` that identifies the torchrun or Slurm job in which a run was started.
 
-    ``agents`` are the IDs of torchrun's agents. ``number`` is 1 for this program's first run, 2 for its second, and so
-    on.
+    Args:
+        agents: IDs of torchrun's agent processes.
+        number: Position of the run among those that this program has started, counting from 1.
     """
     run_id = environ.get(MARK, "none")
     return Launch(

@@ -166,7 +166,7 @@ POOLS: list[ForkServerPool] = []  # one per active ``warm`` block, innermost las
 
 @cache
 def spawner_thread(pid: int) -> ThreadPoolExecutor:
-    """Return the executor that starts fork servers for process ``pid``.
+    """Return the single-thread executor that starts fork servers. The cache holds one executor per ``pid``.
 
     A fork server dies when the thread that started it exits, so it must be started from a long-lived thread.
     """

@@ -20,7 +20,12 @@ _libc = ctypes.CDLL(None, use_errno=True)  # loaded at import, because loading i
 
 @dataclass(frozen=True)
 class NetworkNamespace:
-    """A network namespace with the IP ``address``. ``files`` are the namespace files to enter, in order."""
+    """A Linux network namespace.
+
+    Attributes:
+        address: IP address of its network interface.
+        files: Paths of the namespace files that a process passes to ``setns``, in order, to enter it.
+    """
 
     address: str
     files: tuple[str, ...]

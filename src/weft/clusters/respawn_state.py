@@ -12,7 +12,7 @@ _LENGTH = 4
 class RespawnState:
     """Shared memory in which each process can save a small state for its replacement. Create it before forking.
 
-    Each process has two buffers, and one byte that says which of them is valid.
+    Each process writes to two buffers in turn, so that an interrupted write does not destroy the previous state.
     """
 
     def __init__(self, members: Sequence[int]) -> None:

@@ -1,10 +1,12 @@
-"""A cluster made of the processes that torchrun, srun or mpirun started. Rank 0 drives the run.
+"""A cluster made of the processes that torchrun, srun or mpirun started.
 
-Each process runs one worker through its own fork server, as the local cluster does. Each follower has one TCP
-connection to rank 0, over which it receives commands for its fork server and sends back events.
+Rank 0 (the leader) drives the run, and the other ranks are followers. Each process runs one worker through its own fork
+server, as the local cluster does. Each follower has one TCP connection to rank 0, over which it receives commands for
+its fork server and sends back events.
 
-Rank 0 publishes its address in torchrun's rendezvous store. The store may still hold values from an earlier attempt, so
-followers retry until the listener replies with the right secret. Other keys get a new random prefix per attempt.
+Rank 0 publishes its address in torchrun's rendezvous store. After a restart, the store may still hold the old address,
+so followers retry until the listener replies with the expected secret. All other store keys get a new random prefix
+after each restart.
 """
 
 from __future__ import annotations
@@ -141,7 +143,7 @@ class TorchrunEnv:
         return self.local_world == self.world
 
     def store(self, deadline_s: float) -> dict[str, Any]:
-        """Return the store's connection settings, as the payload for ``publish`` and ``look_up``."""
+        """Return the settings that ``publish`` and ``look_up`` need to connect to the rendezvous store."""
         return {
             "host": self.master_addr,
             "port": self.master_port,
@@ -321,7 +323,10 @@ class Leader(TorchrunSession):
                 stranger.close()
 
     def _hello(self, stranger: Pipe) -> Hello | None:
-        """Return the connection's hello, or None if it is still incomplete. Raise Closed if it is invalid."""
+        """Read and validate the ``Hello`` message of a new connection.
+
+        Return None if the message has not fully arrived yet. Raise Closed if it is invalid.
+        """
         messages = stranger.read()
         if not messages:
             return None
@@ -446,7 +451,7 @@ class LeaderAddress(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first message of a follower."""
+    """The handshake message with which a follower identifies itself to rank 0."""
 
     token: str
     rank: int
@@ -456,7 +461,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Follower(TorchrunSession):
-    """The session of a rank other than 0, which relays between its fork server and rank 0."""
+    """The session of a rank other than 0. It relays commands and events between rank 0 and the local fork server."""
 
     def join(self, request: Mapping[str, str], deadline_s: float, insecure: bool) -> bool:
         self._check_network(insecure)
@@ -608,7 +613,11 @@ def _nccl_interface(host: str) -> dict[str, str]:
 
 
 def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]) -> str:
-    """Return an error message that lists how the ranks' requests differ from rank 0's, or "" if all agree."""
+    """Compare the settings of the other ranks (``theirs``) with those of rank 0 (``mine``).
+
+    Returns:
+        An error message that lists the differences, or "" if there are none.
+    """
     found: dict[str, list[int]] = {}
     for rank, request in sorted(theirs.items()):
         for name in sorted(mine.keys() | request.keys()):

@@ -213,19 +213,23 @@ def _new_namespace(user: int | None = None) -> list[str]:
 
 
 def _files(pid: int) -> tuple[str, ...]:
-    """Return the namespace files to enter in order to join the network of process ``pid``."""
+    """Return the paths of the namespace files needed to join the network namespace of process ``pid``."""
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     return tuple(f"/proc/{pid}/ns/{kind}" for kind in kinds)
 
 
 def _enter(pid: int) -> list[str]:
-    """Return a command prefix that enters the network of process ``pid``."""
+    """Return a command prefix that runs a program in the network namespace of process ``pid``."""
     *user, net = _files(pid)
     return ["nsenter", *(f"--user={path}" for path in user), f"--net={net}", "--preserve-credentials", "--"]
 
 
 def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
-    """Start an idle process that holds a new network namespace, which can be connected to those of ``others``."""
+    """Create a network namespace and return the idle process that keeps it alive.
+
+    ``others`` are the processes from earlier calls. Without root, the new one joins their user namespace, so that the
+    networks can be connected.
+    """
     idle = "trap '' TERM; echo; exec sleep infinity"  # after a SIGTERM to the whole job, saving needs the network
     command = [*_new_namespace(others[0].pid if others else None), "sh", "-c", idle]
     keeper = subprocess.Popen(

@@ -18,7 +18,7 @@ from torch import Tensor
 
 
 class Keys(NamedTuple):
-    """The random seeds that a codec uses in one exchange, derived from the run's seed, exchange number and rank."""
+    """The values from which a codec derives its random numbers: the run's seed, the exchange number and the rank."""
 
     seed: int
     number: int
@@ -42,7 +42,7 @@ class Sum:
 
 @dataclass
 class Gather:
-    """A request for the ``payload`` of every rank, in rank order."""
+    """A request to all-gather ``payload``. The caller sends back the payloads of all ranks, in rank order."""
 
     payload: Tensor
 

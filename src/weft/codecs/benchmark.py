@@ -33,7 +33,10 @@ class CodecSpeed(NamedTuple):
 
 
 def sample_segments(shapes: Sequence[tuple[str, Sequence[int]]], max_numel: int) -> Segments:
-    """Shrink the parameter shapes along dim 0 to about ``max_numel`` elements in total, if they exceed that."""
+    """Return scaled-down parameter shapes for a benchmark, with about ``max_numel`` elements in total.
+
+    Only dim 0 is reduced. Shapes that already fit are left unchanged.
+    """
     share = min(1.0, max_numel / max(1, sum(math.prod(shape) for _, shape in shapes)))
     return [
         (name, torch.Size((max(1, round(share * shape[0])), *shape[1:])) if shape else torch.Size(()))

@@ -1,7 +1,7 @@
-"""Error feedback, which adds each step's compression error to the next input so that it is delayed, not lost.
+"""Error feedback, which adds each step's compression error to the next step's input so that no update is lost.
 
-It was introduced by Seide et al. 2014 and analyzed by Stich et al. 2018 and Karimireddy et al. 2019. Each rank has its
-own residual.
+It was introduced by Seide et al. 2014 and analyzed by Stich et al. 2018 and Karimireddy et al. 2019. Each rank keeps
+its own accumulated error, called the residual.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class CodecWrapper:
         yield from self.codec.exchange(x, keys, world)
 
     def take_back(self, name: str, share: Tensor) -> None:
-        """Add ``share`` to the residual of parameter ``name``, so that an unused gradient is sent again later.
+        """Add the unused gradient ``share`` to the residual of parameter ``name``, so that it is sent again later.
 
         This base class has no residual and does nothing.
         """
@@ -128,15 +128,14 @@ class RunningMomentum:
 
 
 class MomentumCorrection(ErrorFeedback):
-    """Error feedback in which each rank applies momentum before compression, instead of the optimizer afterward.
+    """Error feedback with momentum applied on each rank before compression, rather than in the optimizer.
 
     This keeps delayed gradients from being amplified by the optimizer's momentum when they finally arrive. It is the
     momentum correction of Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any codec. With the
     sign codec, it resembles 1-bit Adam (Tang et al. 2021) without the frozen variance.
 
-    With a sparsifier, an element's momentum is reset when the element is sent after having had a nonzero residual
-    (momentum factor masking). Rounding to fp16 also leaves a residual, so nearly all elements sent as fp16 are reset,
-    as in the paper.
+    With a sparsifying codec, sending an element that had a nonzero residual also resets its momentum (momentum factor
+    masking). Rounding to fp16 leaves a residual too, so nearly all elements sent as fp16 are reset, as in the paper.
     """
 
     def __init__(self, codec: Codec, momentum: Momentum, warmup: int, segments: Segments, like: Tensor) -> None:

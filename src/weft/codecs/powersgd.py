@@ -100,7 +100,10 @@ class PowerSgd(Codec):
         return sum(part.stop - part.start for part in self.whole)
 
     def _whole_places(self) -> Iterator[tuple[slice, slice]]:
-        """Yield each uncompressed tensor's slice in the flat tensor and in the uncompressed part of the payload."""
+        """Yield two slices for each tensor that is sent uncompressed.
+
+        The first locates the tensor in the flat input, and the second locates it in the payload's uncompressed section.
+        """
         at = 0
         for part in self.whole:
             numel = part.stop - part.start
@@ -130,7 +133,11 @@ class PowerSgd(Codec):
         return [part.view(m.rank, m.columns) for m, part in zip(matrices, parts, strict=True)]
 
     def _buffers(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Return the first all-reduce's buffer, its two parts (P and the uncompressed tensors), and the previous Q."""
+        """Return the buffers for one exchange as ``(first, p, whole, q)``.
+
+        ``first`` is the input of the first all-reduce. It consists of ``p``, which holds the P factors, and ``whole``,
+        which holds the uncompressed tensors. ``q`` holds the Q factors from the previous exchange.
+        """
         if len(x) != self.numel:
             raise ValueError(f"The powersgd codec was built for {self.numel} elements, but got {len(x)}.")
         if self._q is None:

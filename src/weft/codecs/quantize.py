@@ -53,7 +53,10 @@ class Blocks(Codec):
         return payload[:at].view(torch.float32), payload[at:]
 
     def pieces(self, numel: int) -> Iterator[tuple[slice, slice, int]]:
-        """Yield each chunk's element slice, block slice and block width. A final partial block is its own chunk."""
+        """Split a tensor into cache-sized chunks, and yield ``(element slice, block slice, block size)`` for each.
+
+        If the last block is incomplete, it forms a chunk of its own.
+        """
         whole, step = numel - numel % self.block, PIECE - PIECE % self.block or self.block
         for start in range(0, whole, step):
             stop = min(start + step, whole)
@@ -251,7 +254,7 @@ class MatrixLayout(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Views of one matrix's values and of its part of the payload."""
+    """Views of one matrix and of the scales and sign bits that encode it in the payload."""
 
     values: Tensor  # (rows, columns)
     rows: Tensor  # (row_factors,) bfloat16
@@ -274,12 +277,12 @@ class Part(NamedTuple):
 class Sign(Codec):
     """A codec that sends each element's sign (Seide et al. 2014), and a scale for each row and column.
 
-    An element's magnitude is estimated as its row's sum of magnitudes times its column's, divided by the total, as in
-    Adafactor (Shazeer & Stern 2018). The estimate is rescaled by least squares, so the norm of the error does not
-    exceed that of the input.
+    Magnitudes are approximated as in Adafactor (Shazeer & Stern 2018), by ``row_sum * column_sum / total_sum`` of the
+    absolute values. The approximation is rescaled by least squares, so the norm of the error does not exceed that of
+    the input.
 
-    One scale per block would inflate small elements next to large ones. Adam, which normalizes each element, would then
-    follow that noise as strongly as a real gradient.
+    A single scale per block would inflate small elements that lie next to large ones. Adam normalizes each element, so
+    it would treat that noise like a real gradient.
     """
 
     name = "sign"

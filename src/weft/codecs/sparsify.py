@@ -30,7 +30,10 @@ def num_kept(ratio: float, numel: int) -> int:
 
 
 class Sparsifier(Codec):
-    """The base class of codecs that send a fraction of the elements. Warm-up lowers ``ratio`` to ``final_ratio``."""
+    """The base class of codecs that send only the fraction ``ratio`` of the elements.
+
+    During the warm-up, that fraction decreases from 1 to its configured value.
+    """
 
     def __init__(self, ratio: float) -> None:
         self.ratio = self.final_ratio = ratio
@@ -57,7 +60,7 @@ class TopK(Sparsifier):
         return sum(self._lengths(numel, itemsize))
 
     def _lengths(self, numel: int, itemsize: int) -> list[int]:
-        """Return the sizes in bytes of the values (padded to a multiple of 4), counts, scale and offsets."""
+        """Return the size in bytes of each payload section: values (padded), per-block counts, scale and offsets."""
         k = num_kept(self.ratio, numel)
         return [
             -(-k * (itemsize if self.full else 2) // 4) * 4,
@@ -67,7 +70,10 @@ class TopK(Sparsifier):
         ]
 
     def _parts(self, payload: Tensor, out: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Return views of the values (k,), counts (blocks,), scale (1,) or (0,), and offsets (k,)."""
+        """Split ``payload`` into views of its values, per-block counts, scale and offsets.
+
+        The scale is an empty tensor if the values are sent in full precision.
+        """
         lengths = self._lengths(len(out), out.element_size())
         if len(payload) != sum(lengths):
             raise ValueError(
@@ -135,8 +141,8 @@ def wide(dtype: torch.dtype) -> torch.dtype:
 def fitting_scale(values: Tensor) -> Tensor:
     """Return a power of two by which to divide ``values`` so that they fit in fp16 with the most precision.
 
-    The division brings the largest magnitude into [16,384, 32,768). The scale is always a normal float32, but is
-    arbitrary if ``values`` has non-finite elements.
+    The division brings the largest magnitude into [2**14, 2**15). The scale is limited to the range of normal float32
+    numbers. It is not meaningful if ``values`` contains NaN or infinity.
     """
     low, high = values.aminmax()
     exponent = torch.frexp(torch.maximum(-low, high).nan_to_num_(posinf=1.0)).exponent - 15

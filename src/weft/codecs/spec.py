@@ -159,7 +159,7 @@ def warmup_value(whole: float, final: float, done: float) -> float:
 
 
 def usages(of_gradients: bool = True) -> list[str]:
-    """Return the syntax of each codec's spec, such as "randomk:RATIO".
+    """Return a usage string for each codec, such as "randomk:RATIO".
 
     If ``of_gradients`` is False, codecs that require the optimizer's momentum are omitted.
     """

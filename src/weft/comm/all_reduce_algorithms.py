@@ -112,9 +112,10 @@ def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Step]:
-    """Run the schedule ``within``, which needs a power-of-two world size, for any size (Thakur et al. 2005, 4.4).
+    """Adapt the schedule ``within``, which requires a power-of-two world size, to any world size.
 
-    Each surplus rank sends its data to the preceding rank, sits out the schedule, and then receives the result.
+    Each extra rank sends its data to the preceding rank, skips the schedule, and then receives the result (Thakur et
+    al. 2005, 4.4).
     """
     size = 1 << (world.bit_length() - 1)
     num_aside, whole = world - size, (0, nbytes)

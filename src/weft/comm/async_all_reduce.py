@@ -51,7 +51,10 @@ class AsyncAllReduce:
         self._queue.put(buffers)
 
     def join(self) -> OverlappedTime:
-        """Wait for all queued all-reduces and hand the link back to the caller. Re-raise the first error."""
+        """Wait for all queued all-reduces, and return how much of their time overlapped with the caller's work.
+
+        If an all-reduce failed, its error is raised here. Otherwise the caller may use the link again.
+        """
         begin = time.monotonic()
         if not self._end():
             return OverlappedTime(0.0, 0.0)

@@ -57,7 +57,7 @@ class Channel:
         self._begin((tag, message), 1)
 
     def expect(self, number: int) -> None:
-        """Announce that ``number`` more messages will arrive."""
+        """Make the background thread receive ``number`` more messages, which ``take`` can then return."""
         self._begin(number, number)
 
     def take(self, tag: Tag) -> Message:
@@ -176,7 +176,11 @@ def close_all(channels: Sequence[Channel], why: CommError) -> None:
 
 
 def pack_message(tag: Tag, message: Message) -> torch.Tensor:
-    """Serialize a message as the header length, the header and the tensors, each aligned to ALIGN bytes."""
+    """Serialize a message into one uint8 tensor.
+
+    The result holds the header's length, a header with the tag, dtypes and shapes, and then the data of each tensor.
+    Each part starts at a multiple of ``ALIGN`` bytes.
+    """
     kinds = [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
     head = msgspec.msgpack.encode((tag, kinds))
     pieces = [torch.tensor([len(head)]).view(torch.uint8), torch.frombuffer(bytearray(head), dtype=torch.uint8)]

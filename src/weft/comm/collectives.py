@@ -32,7 +32,7 @@ BLOCK_BYTES = 512 << 10  # data is received and summed in blocks of this size, w
 
 
 class Run(NamedTuple):
-    """The part of a byte stream that holds elements of one dtype, beginning at byte offset ``start``."""
+    """A contiguous section of a byte buffer whose elements share one dtype. It begins at byte offset ``start``."""
 
     start: int
     tensor: torch.Tensor  # flat
@@ -43,15 +43,16 @@ class Run(NamedTuple):
 
 
 class RingLink(Link):
-    """A link that implements collectives on ``endpoint``. GPU tensors are staged through the CPU.
+    """A link that implements collectives with point-to-point messages on ``endpoint``.
 
-    Each frame carries the sequence number, operation, shapes, dtypes and call site of its call. An error closes the
-    link and is sent to the other ranks, which raise it too. Every later call raises it again.
+    GPU tensors are staged through the CPU. Each frame carries the sequence number, operation, shapes, dtypes and call
+    site of its call. An error closes the link and is sent to the other ranks, which raise it too. Every later call
+    raises it again.
 
     Args:
         collective: All-reduce algorithm, or "auto" to choose by ``speed``. It must be the same on all ranks.
         speed: Measured link speed, if any. It must be the same on all ranks.
-        members: Process IDs in rank order, which are used in error messages. Defaults to 0 to world-1.
+        members: Process IDs in rank order. Defaults to 0 to world-1.
     """
 
     def __init__(
@@ -340,9 +341,9 @@ class RingLink(Link):
         self.traffic.waited(begin, max(begin, came))
 
     def _see_unclaimed(self, peer: int, head: Head) -> None:
-        """Raise Mismatch if a frame that no receive expects shows that its sender is in a different collective.
+        """Check a frame that arrived before a receive was posted, and raise Mismatch if it is from a different call.
 
-        Without this check, the sender could wait for this rank while this rank waits for a third one.
+        Without this check, mismatched calls could deadlock: the sender waits for this rank, which waits for a third.
         """
         if self._now is not None and head.seq == self._now.seq:
             self._now.check(head)
@@ -404,7 +405,7 @@ class _Call:
         return their
 
     def _compared(self, meta: Meta) -> tuple[object, ...]:
-        """Return the fields that must match across ranks. For a ragged call, the size of dim 0 is omitted."""
+        """Return the metadata that must match across ranks. Dim 0 is left out if the call allows it to differ."""
         shapes = tuple((len(s), s[1:]) for s in meta.shapes) if self.ragged else meta.shapes
         return meta.op, meta.dtypes, shapes
 
@@ -458,9 +459,10 @@ class _ReusableBuffer:
 
     @contextmanager
     def staged(self, buffers: Sequence[torch.Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
-        """Yield ``buffers`` as one byte stream, grouped by dtype, and copy the stream back into them on exit.
+        """Pack ``buffers`` into one byte buffer for the duration of the block, and copy the data back on exit.
 
-        A single contiguous CPU buffer is used in place.
+        Yields a view of the bytes, and one ``Run`` for each dtype. A single contiguous CPU tensor is used without
+        copying.
         """
         tensors = [b.detach() for b in buffers if b.numel()]
         if len(tensors) == 1 and tensors[0].is_contiguous() and tensors[0].device.type == "cpu":
@@ -517,7 +519,10 @@ _COMBINE: dict[Op, Combine] = {"sum": _add, "max": _max}
 def _combine_bytes(
     combine: Combine, runs: Sequence[Run], start: int, block: torch.Tensor, theirs_first: bool = False
 ) -> None:
-    """Reduce the received bytes ``block`` into the local data, beginning at byte offset ``start`` of the stream."""
+    """Reduce the received bytes ``block`` into the local tensors ``runs``, in place.
+
+    ``start`` is the byte offset in the packed buffer to which ``block`` corresponds.
+    """
     for run in runs:
         lo, hi = max(start, run.start), min(start + block.numel(), run.end)
         if lo < hi:

@@ -200,7 +200,8 @@ class Endpoint(ABC):
     def reach(self, peers: Iterable[int], wait_s: float = 0.0) -> set[int]:
         """Connect to ``peers`` and return the IDs of those that could not be reached.
 
-        If ``wait_s`` is nonzero, wait that long for the handshakes, and also return the peers that have not answered.
+        If ``wait_s`` is nonzero, wait up to that many seconds for the handshakes. A peer that has not completed its
+        handshake by then also counts as unreachable.
         """
         return set()
 
@@ -291,9 +292,9 @@ class Endpoint(ABC):
         return ask_after_s(min([self.deadline_s, *self.patience.values()])) / 4
 
     def _look_for_silent(self) -> None:
-        """Ping quiet peers, and report those that have not answered in time.
+        """Ping peers that have been quiet for a while, and queue a ``Silent`` event for those that have timed out.
 
-        Read incoming frames before calling this.
+        Call this only after reading incoming frames, which may contain their replies.
         """
         now = time.monotonic()
         if now < self._look_again:  # a busy server cannot afford to check every peer after every frame
@@ -456,7 +457,10 @@ class Endpoint(ABC):
         return self._control(Kind.GOODBYE, Meta("goodbye", tag=text).encode())
 
     def _claim_frame(self, peer: int, head: Head) -> Receiving | None:
-        """Start and return the receive that claims this data frame, or return None if there is none yet."""
+        """Match an incoming data frame to a receive, start that receive and return it.
+
+        Return None if nothing is waiting for the frame yet.
+        """
         if not self._posted.get(peer) and self._place_any is None and self.on_unclaimed is not None:
             self.on_unclaimed(peer, head)
         if posted := self._posted.get(peer):
@@ -487,10 +491,10 @@ class Endpoint(ABC):
 
 
 def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> None:
-    """Raise the error that best explains the loss of the peers in ``gone``.
+    """Raise the error that best explains why the peers in ``gone`` disconnected.
 
-    An error that a peer reported takes priority over a peer that died. A peer that left cleanly is an error only if it
-    is in ``needed``.
+    If a peer reported an error, that error is raised. Otherwise PeerLost is raised if a peer died, or if a peer in
+    ``needed`` closed its connection. Other clean disconnects are not errors.
     """
     for lost in gone:
         if lost.error is not None:
@@ -507,7 +511,7 @@ def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> N
 
 
 def ask_after_s(patience_s: float) -> float:
-    """Return the seconds of silence after which a peer is pinged. The peer then has the same time to reply."""
+    """Return how many seconds a peer may be quiet before it is pinged, given the silence timeout ``patience_s``."""
     return min(1.0, patience_s / 4)
 
 

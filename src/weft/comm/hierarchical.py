@@ -1,7 +1,8 @@
 """A two-level link that uses shared memory within each host and TCP between one leader per host.
 
 An all-reduce reduces within each host, then across the leaders, and then broadcasts within each host. For n bytes and h
-hosts, each host sends 2(h-1)/h n bytes over the network, however many ranks it has. All ranks get the same bits.
+hosts, each host sends 2(h-1)/h n bytes over the network, however many ranks it has. The result is bit-identical on all
+ranks.
 
 An error at either level is raised on all ranks. The three phases have staggered timeouts, so that an error names the
 rank at fault and not a rank that is waiting for it.

@@ -31,7 +31,8 @@ def inproc_endpoints(
 ) -> list[InprocEndpoint]:
     """Return ``num_members`` fully connected endpoints, one per thread.
 
-    If the lock ``baton`` is given, each thread must hold it when calling its endpoint, which releases it while waiting.
+    If the lock ``baton`` is given, a thread must hold it when it calls its endpoint. The endpoint releases the lock
+    while it waits for messages.
     """
     members = [InprocEndpoint(k, baton, deadline_s) for k in range(num_members)]
     for endpoint in members:

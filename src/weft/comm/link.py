@@ -61,7 +61,10 @@ class Traffic:
             self.on_wait(begin, end)
 
     def call(self, number: int, what: object | None) -> None:
-        """Report the start of call ``number`` to ``on_call``, or its end if the description ``what`` is None."""
+        """Notify the ``on_call`` callback that call ``number`` has started or ended.
+
+        ``what`` is a description of the call when it starts, and None when it ends.
+        """
         if self.on_call is not None:
             self.on_call(number, what)
 
@@ -97,10 +100,11 @@ class Link(ABC):
         return torch.zeros(numel, dtype=dtype)
 
     def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
-        """Return views of all ranks' buffers that correspond to ``buffer``, which must come from ``allocate``.
+        """Return a view of each rank's copy of ``buffer``, for direct access through shared memory.
 
-        The views are in rank order, and the list is empty if the buffer is not in shared memory. A write is visible to
-        other ranks after the next collective. The caller must prevent data races.
+        ``buffer`` must come from ``allocate``. The views are in rank order, and the list is empty if the buffer is not
+        in shared memory. A write is visible to other ranks after the next collective. The caller must prevent data
+        races.
         """
         return []
 
@@ -116,13 +120,13 @@ class Link(ABC):
         """
 
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """Replace each buffer with a weighted sum of some ranks' buffers.
+        """Replace each buffer with a weighted sum of the corresponding buffers of this rank and its neighbors.
 
-        All ranks call this together, each with its own neighbors. Ranks with equal ``takes`` get the same bits.
+        All ranks must call this together. Ranks that pass the same weights get bit-identical results.
 
         Args:
             buffers: Tensors to update in place.
-            takes: Weight of each rank in this rank's sum.
+            takes: Mapping from each rank in this rank's sum to its weight.
             gives: Ranks whose sums include this rank's buffers.
         """
         import torch
@@ -216,7 +220,10 @@ class Link(ABC):
             raise CommError(f"send() and receive() require a link of two ranks, but this link has {self.world}.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
-        """Yield slices that split a flat tensor into chunks, so that gathering one takes at most ``PIECE_BYTES``."""
+        """Yield slices that split the flat tensor ``mine`` into chunks.
+
+        The chunks are small enough that all-gathering one of them needs at most ``PIECE_BYTES`` of memory.
+        """
         step = max(1, PIECE_BYTES // (self.world * mine.element_size()))
         for start in range(0, max(1, mine.numel()), step):
             yield slice(start, min(start + step, mine.numel()))

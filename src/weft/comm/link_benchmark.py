@@ -24,8 +24,8 @@ class Effort(NamedTuple):
 
     Attributes:
         latency_s: Approximate time to spend on each latency measurement.
-        transfer_s: Duration at which the transfer that measures bandwidth stops growing.
-        max_bytes: Maximum size of that transfer.
+        transfer_s: Target duration of the bandwidth test, whose message size is doubled until it takes this long.
+        max_bytes: Maximum message size of the bandwidth test.
     """
 
     latency_s: float

@@ -34,7 +34,9 @@ _LINKS: dict[tuple[int, ...], Link] = {}
 class LinkGroup(dist.ProcessGroup):
     """A torch process group that runs its collectives on a Weft link.
 
-    ``links`` maps the global ranks of each available group to its link, and ``ranks`` selects this group's.
+    Args:
+        links: The links of all available groups, keyed by their global ranks.
+        ranks: Global ranks of this group.
     """
 
     def __init__(self, links: Mapping[tuple[int, ...], Link], ranks: tuple[int, ...]) -> None:

@@ -1,12 +1,14 @@
-"""Decentralized rendezvous: agree on a new group after processes leave or join.
+"""Decentralized rendezvous, in which the processes agree on a new group after some have left or joined.
 
-Each group has a number. A process that loses a peer, wants to join or receives a CALL sends a CALL for the next number
-to every peer it can reach. Once all connected peers have called, the one with the lowest ID announces the new group
-with FORM. A silent peer is left out after the timeout, and rejoins when it calls. If a peer is lost during the
+Groups are numbered consecutively, and the protocol has two messages. A process sends CALL to all reachable peers to
+request the next group. It does so when it loses a peer, wants to join, or receives a CALL itself. Once every connected
+peer has sent a CALL, the process with the lowest ID announces the new group with FORM.
+
+An unresponsive peer is left out after the timeout, and can rejoin later by sending a CALL. If a peer is lost during the
 rendezvous, some processes may already have formed a group with it, so the rendezvous restarts with the next number.
 
-Frames of earlier groups are discarded. Connections preserve order, so none can arrive after its sender's CALL. In a
-network partition, each side forms its own group, and the delayed CALLs merge them once the network recovers.
+Frames of earlier groups are discarded. Connections preserve order, so no such frame can arrive after its sender's CALL.
+In a network partition, each side forms its own group, and the delayed CALLs merge the groups once the network recovers.
 """
 
 from __future__ import annotations
@@ -249,10 +251,10 @@ class _Rendezvous:
             self._call(number + 1)
 
     def _reach(self, there: Mapping[int, tuple[str, int]]) -> None:
-        """Connect to the processes in the address map ``there`` that joined late and are not connected yet.
+        """Connect to any late-joining processes that are not connected yet. ``there`` maps process IDs to addresses.
 
-        In each pair, only the process with the lower ID dials. If both dialed at once, each might keep the connection
-        that the other drops. A restarted process connects by itself.
+        In each pair, only the process with the lower ID opens the connection. If both did so at once, each might keep
+        the connection that the other drops. A restarted process reconnects by itself.
         """
         joined = self.endpoint.learn(there)
         if unknown := {peer for peer in joined if peer > self.endpoint.member} - {*self.endpoint.peers}:

@@ -89,7 +89,7 @@ def _is_loopback(host: str) -> bool:
 
 
 class TcpEndpoint(Endpoint):
-    """The endpoint of process ``member`` in a full TCP mesh. Each pair shares a connection, dialed by the lower ID.
+    """An endpoint that has one TCP connection to every other process. The process with the lower ID opens it.
 
     The constructor blocks until all peers are connected. It raises DeadlineExceeded, naming the missing peers, after
     ``deadline_s``.
@@ -98,10 +98,10 @@ class TcpEndpoint(Endpoint):
         listener: Socket from ``listen``, which the endpoint takes over. The caller should close any other listeners
             inherited through a fork.
         addresses: Listening addresses of all processes, including this one.
-        incarnation: Restart count. A returning process must use a higher one than before.
-        rejoin: Whether to dial every peer and wait only for those that answer, as returning and late processes do.
+        incarnation: Restart count. A restarted process must use a higher one than before.
+        rejoin: Whether to join a running group, by connecting to every peer and skipping the unreachable ones.
         open_from: Lowest ID of the processes that may join later without being in ``addresses``.
-        dials: If False, do not connect yet. A returning process calls ``reach`` when it is ready.
+        dials: Whether to connect in the constructor. If False, call ``reach`` to connect later.
         key: Path of the shared key file (see tls.py). If empty, traffic is not encrypted.
     """
 
@@ -176,7 +176,7 @@ class TcpEndpoint(Endpoint):
 
     @property
     def _dialled(self) -> set[int | None]:
-        """The dialed peers that have not sent HELLO yet."""
+        """The peers to which this process has opened a connection, but whose handshake has not arrived yet."""
         return {connection.expected for connection in self._unidentified}
 
     def _dial(self, peer: int, address: Address, until: float, patient: bool) -> bool:
@@ -346,9 +346,9 @@ class TcpEndpoint(Endpoint):
         return True
 
     def _receiving(self, peer: int, head: Head) -> Receiving | None:
-        """Return the receive that claims this frame, or None.
+        """Return the receive that is waiting for this frame, or None if there is none yet.
 
-        Reset the connection if ``recv_any`` rejects the frame.
+        If the callback passed to ``recv_any`` rejects the frame, raise ConnectionResetError to drop the connection.
         """
         by_name = bool(self._posted.get(peer))
         try:
@@ -359,7 +359,7 @@ class TcpEndpoint(Endpoint):
             raise ConnectionResetError(f"its frame was rejected: {refusal}") from refusal
 
     def _meet(self, connection: Connection, hello: Head) -> None:
-        """Identify a new connection by its HELLO. Reject unknown peers and stale incarnations."""
+        """Complete the handshake of a new connection. Reject unknown peers and processes that have been replaced."""
         peer = hello.sender
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)
         if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):

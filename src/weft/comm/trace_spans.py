@@ -1,7 +1,7 @@
 """Recording of timed spans, which each process writes to its own files in batches.
 
-Times are CLOCK_MONOTONIC, which all processes of a host share. To bound disk usage, a long run keeps only its first
-segment of spans and its last two. report/trace.py merges the files of all processes into one timeline.
+Times are CLOCK_MONOTONIC, which all processes of a host share. To bound disk usage, each process keeps only its first
+trace file and its two most recent ones. report/trace.py merges the files of all processes into one timeline.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ Span = tuple[str, float, float, int]
 
 
 def local_clock() -> Clock:
-    """Describe this host's clock. Containers on one host share a boot ID, and a reboot changes it."""
+    """Return a ``Clock`` for this host. Containers on one host get the same boot ID, because they share the clock."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

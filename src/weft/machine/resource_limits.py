@@ -64,9 +64,9 @@ def _groups(controller: str, root: Path) -> Iterator[_Group]:
 
 
 def _upwards(path: str, mounted: str) -> Iterator[PurePosixPath]:
-    """Yield the cgroup ``path`` and its ancestors, relative to the ``mounted`` cgroup.
+    """Yield the cgroup ``path`` and its ancestors, as paths relative to ``mounted``, the cgroup at the mount point.
 
-    A container may be given a host path that it cannot see. The mounted cgroup is then its own or an ancestor.
+    In a container, ``path`` may lie outside the mounted hierarchy. Only the mount point itself is yielded then.
     """
     try:
         within = PurePosixPath(path).relative_to(mounted)

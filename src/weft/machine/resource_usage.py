@@ -32,7 +32,7 @@ class Usage:
         self._has_gpu_utilization = True
 
     def sample(self) -> dict[str, Any]:
-        """Return the values of a "usage" event."""
+        """Return the current CPU, memory and GPU usage as the fields of a "usage" event."""
         wall, cpu = time.monotonic(), time.process_time()
         elapsed = wall - self._wall
         percent = 100 * (cpu - self._cpu) / elapsed if elapsed > 0 else 0.0

@@ -116,7 +116,10 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
 
 
 def flat_of(tensor: torch.Tensor) -> Array:
-    """Return the CPU tensor as a flat NumPy array or tensor. The result may be a copy if it is not contiguous."""
+    """Return a flat view of a CPU tensor, or possibly a copy if the tensor is not contiguous.
+
+    The result is a NumPy array, except for dtypes that this module handles with torch.
+    """
     if not tensor.is_cpu:
         raise ValueError(f"Shared memory requires CPU tensors, but this one is on {tensor.device}. Use --link nccl.")
     return arrays_of(tensor.dtype).flat(tensor.detach() if tensor.requires_grad else tensor)

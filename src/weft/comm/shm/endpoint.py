@@ -97,10 +97,10 @@ class ShmEndpoint(TcpEndpoint):
         return offset if 0 <= offset <= len(self._heap) - len(view) else None
 
     def _returned_with(self, peer: int) -> int:
-        """Take a finished loan from ``peer`` off the queue, so that the next outgoing frame can return it.
+        """Dequeue a finished loan from ``peer``, so that it can be returned along with the next outgoing frame.
 
         Returns:
-            The loan's number plus 1, or 0 if the next loan in the queue is not from this peer.
+            The loan's number plus 1, or 0 if the queue is empty or its first loan is from another peer.
         """
         if not self._returns or peer not in self._connected:
             return 0
@@ -201,12 +201,12 @@ class ShmEndpoint(TcpEndpoint):
         super()._drop(connection, reason, left, error)
 
     def _on_peer_lost(self, lost: Lost) -> None:
-        """Keep the loans to a lost peer open, because the peer may still be alive and reading the memory."""
+        """Handle a lost peer without reusing the memory lent to it, because it may still be alive and reading."""
         self._kept_by[lost.peer] += [self._lent.pop(key) for key in list(self._lent) if key[0] == lost.peer]
         super()._on_peer_lost(lost)
 
     def _on_peer_joined(self, peer: int, incarnation: int) -> None:
-        """Complete the sends that were still on loan to a restarted peer, whose old process has exited."""
+        """Handle a new peer. If it replaces an exited process, release the memory that was lent to that process."""
         for sending in self._kept_by.pop(peer, ()):
             sending.done = True
         super()._on_peer_joined(peer, incarnation)

@@ -1,4 +1,4 @@
-"""The shared-memory link, which plans each kind of call once and reuses the plan."""
+"""The shared-memory link. It computes the steps of each distinct collective call once and caches them."""
 
 from __future__ import annotations
 
@@ -196,9 +196,10 @@ class ShmLink(Link):
         self._kept[id(buffer)] = CachedAllReduce(buffer, buffer.detach(), op, sent, calls)
 
     def _all_reduce_cached(self, kept: CachedAllReduce) -> None:
-        """Run a cached all-reduce. This inlines ``_exchange``, because Python overhead dominates small calls.
+        """Repeat an all-reduce from its cache entry ``kept``.
 
-        For the same reason, very short waits and the work of a single-sync call are not timed.
+        This is an inlined version of ``_exchange``, because Python overhead dominates small calls. For the same reason,
+        it does not time very short waits or the reduction of small buffers.
         """
         words, traffic, ranks = self._words, self.traffic, self._ranks
         parity = ranks.calls & 1
@@ -269,7 +270,10 @@ class ShmLink(Link):
         return plan
 
     def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
-        """Run ``body(plan, *args)`` as one timed and numbered call. A failure makes the link unusable."""
+        """Run ``body(plan, *args)`` as one collective call and record its duration.
+
+        An error makes the link unusable.
+        """
         if self._error is not None:
             raise type(self._error)(
                 f"Cannot run {plan.text}, because the shared memory connection is no longer usable. {self._error}",

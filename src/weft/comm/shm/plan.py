@@ -23,7 +23,14 @@ OUTSIDE, SCATTERED = -1, -2  # offsets of buffers that are outside the heap, and
 
 
 class Copy(NamedTuple):
-    """A planned copy between the slice ``part`` of a call's buffer number ``buffer`` and the array ``stage``."""
+    """A planned copy between a slice of one of the caller's buffers and a staging array.
+
+    Attributes:
+        copy: Function that performs the copy.
+        buffer: Index of the buffer among those passed to the collective.
+        part: Slice of that buffer.
+        stage: Staging array, which is the source or the destination of the copy.
+    """
 
     copy: Callable[[Array, Array], Any]
     buffer: int
@@ -123,7 +130,8 @@ CachedCalls = tuple[CachedCall, CachedCall]  # for even and for odd calls
 class CachedAllReduce(NamedTuple):
     """The cache entry for repeated all-reduces of one buffer in the shared heap.
 
-    ``twin`` is an alias of the buffer's original storage. It is used to detect that the buffer's storage was replaced.
+    ``twin`` is a second tensor on the buffer's original storage. Comparing the two shows whether the buffer has been
+    given new storage since the entry was created.
     """
 
     buffer: torch.Tensor  # held so that its ID cannot be reused
@@ -171,7 +179,10 @@ class _Piece(NamedTuple):
 
 @dataclass
 class _Stream:
-    """Buffer slices of one dtype, packed back to back at byte ``offset`` of each rank's shared memory area."""
+    """A sequence of buffer slices with the same dtype, stored contiguously in shared memory.
+
+    The sequence starts at the same byte ``offset`` in every rank's area.
+    """
 
     dtype: torch.dtype
     offset: int

@@ -1,4 +1,8 @@
-"""The shared memory layout: one global page, then a control page, two slots, a scratch area and a heap per rank."""
+"""The layout of the memory that the ranks of one host share.
+
+The region starts with one page of global state. Each rank then has a control page for synchronization, two slots for
+small messages, a scratch area for staging larger ones, and a heap for buffers that are reduced in place.
+"""
 
 from __future__ import annotations
 

@@ -40,14 +40,14 @@ TELL_S = 1.0  # timeout for all ranks to report their call sites after a mismatc
 
 
 class RankSync:
-    """One rank's side of the barrier that synchronizes the ranks of a region and propagates their errors.
+    """A shared-memory barrier that synchronizes this rank with the others and propagates errors between them.
 
     ``ids`` are the process IDs used in error messages. ``ShmLink`` accesses the attributes directly in its fast path.
 
     Attributes:
-        calls: Number of completed calls.
-        count: Number of syncs that this rank has started.
-        passed: Number of syncs that all ranks have reached.
+        calls: Number of completed collective calls.
+        count: Number of barriers that this rank has entered.
+        passed: Number of barriers that this rank has passed.
         now: Plan of the current call.
         published_calls: Plans whose descriptions are in the control page, for even and odd calls.
     """
@@ -68,7 +68,7 @@ class RankSync:
         self._limit_s, self._deadline = deadline_s, 0.0
 
     def wait_until(self, since: float, limit_s: float) -> None:
-        """Set the timeout of later waits to ``limit_s`` seconds after the ``perf_counter`` timestamp ``since``."""
+        """Make later waits time out ``limit_s`` seconds after ``since``, which is a ``perf_counter`` timestamp."""
         self._limit_s, self._deadline = limit_s, since + limit_s
 
     def meet(self) -> None:
@@ -92,7 +92,7 @@ class RankSync:
         self._region.write_text(self._rank, TEXT + (self.calls & 1) * TEXT_BYTES, text)
 
     def sync(self) -> None:
-        """Increment our counter and wait until all other ranks have done so."""
+        """Wait at a barrier by incrementing this rank's counter and polling until all other ranks have caught up."""
         words = self._words
         self.count += 1
         words[self.mine + ARRIVED] = target = self.count
@@ -193,9 +193,9 @@ class RankSync:
         return error
 
     def raise_peer_error(self) -> None:
-        """Raise the error that a failed rank has published.
+        """Raise the error that a failed rank has written to shared memory.
 
-        If that rank failed only after passing the current sync, return instead. The next sync raises the error.
+        If that rank passed the current barrier before it failed, return normally. The next barrier raises the error.
         """
         first = self._words[BROKEN] - 1
         if self._words[self.controls[first] + GAVE_UP] > self.passed + 1:
@@ -215,7 +215,7 @@ class RankSync:
 
 
 def _has_ended(pid: int) -> bool:
-    """Return True if the process has exited, even if not yet reaped. PID 0 is a rank that has not started yet."""
+    """Return True if the process has exited or is a zombie. A ``pid`` of 0 means that it has not started yet."""
     if not pid:
         return False
     try:

@@ -42,9 +42,14 @@ class Transfers:
                 copy(arrays[buffer][part], stage)
 
     def gather(self, plan: Plan, data: Array, dtype: torch.dtype, length: int, row: int) -> list[tuple[int, Array]]:
-        """Return a (length, flat data) pair for each rank.
+        """All-gather the flat array ``data``, whose size may differ between ranks.
 
-        ``length`` is the size of dim 0 of this rank's tensor, and ``row`` is the number of elements in each row.
+        Args:
+            length: Size of dim 0 of this rank's original tensor.
+            row: Number of elements in each row of that tensor.
+
+        Returns:
+            A ``(length, flat data)`` pair for each rank.
         """
         arrays, memory, parity = arrays_of(dtype), self._region.memory, self._ranks.calls & 1
         slot, scratch = functools.partial(self._region.slot, parity=parity), self._region.scratch
@@ -116,7 +121,12 @@ class Transfers:
             sync = self._ranks.sync
 
     def _area(self, nbytes: int) -> tuple[Callable[[int], int], int, bool]:
-        """Return the staging area for ``nbytes``, its size, and whether a second sync must precede its reuse."""
+        """Choose the shared memory area through which to send ``nbytes`` bytes.
+
+        Returns:
+            A function that gives the area's offset for a rank, the area's size in bytes, and whether the ranks must
+            synchronize again before they reuse it.
+        """
         if nbytes <= SLOT:
             return functools.partial(self._region.slot, parity=self._ranks.calls & 1), SLOT, False
         return self._region.scratch, SCRATCH, True

@@ -1,6 +1,7 @@
-"""Finds out which rank caused a torch.distributed call to fail, because torch's errors name at most a socket.
+"""Identification of the rank that caused a torch.distributed call to fail.
 
-Each rank inspects the processes on its own host, and the errors that other ranks wrote to the group's store.
+Torch's errors name at most a socket. To find the rank, each process checks the other processes on its host and reads
+the errors that other ranks wrote to the group's store.
 """
 
 from __future__ import annotations

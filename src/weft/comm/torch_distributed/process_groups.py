@@ -27,10 +27,14 @@ _ABANDONED: list[Any] = []
 
 
 class ProcessGroups:
-    """A Gloo group of ``world`` ranks and, for the "nccl" backend, an NCCL group of the same ranks for GPU tensors.
+    """A Gloo process group and, for the "nccl" backend, an NCCL group of the same ranks for GPU tensors.
 
-    See ``TorchDistLink`` for ``store`` and ``host``. All ranks must connect within ``join_s``, and ``call_s`` is
-    torch's own timeout per call. Each collective returns a Work to pass to ``wait``.
+    The collectives are asynchronous and return a Work to pass to ``wait``. See ``TorchDistLink`` for ``store`` and
+    ``host``.
+
+    Args:
+        join_s: Timeout for all ranks to connect, in seconds.
+        call_s: Timeout that torch applies to each collective, in seconds.
     """
 
     def __init__(
@@ -100,8 +104,8 @@ class ProcessGroups:
     def wait(self, works: list[Any], deadline_s: float, describe_call: Callable[[], str]) -> None:
         """Wait for all ``works`` to finish, and empty the list even if one fails.
 
-        A Work that a traceback still refers to would keep its group's sockets open. Those sockets must close, because
-        some ranks learn of a failure only that way.
+        Otherwise a traceback could keep a Work alive, and with it the group's sockets. Those sockets must close,
+        because that is the only way some ranks learn of a failure.
         """
         try:
             while works:
