@@ -82,7 +82,10 @@ class Format(ABC):
 
     @abstractmethod
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        """Split the file into parts of about ``part_bytes``. No record may be longer than ``most`` bytes."""
+        """Count the records of a file, and split it into parts of about ``part_bytes`` bytes.
+
+        Raises DataError if a single record takes more than ``most`` bytes.
+        """
 
     @abstractmethod
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block: ...
@@ -92,7 +95,10 @@ class Format(ABC):
         return file if entry.content is None else plain(file, entry.path, entry.content)
 
     def options(self, given: Mapping[str, str]) -> Format:
-        """Return this format with the ``given`` table options applied, or raise ConfigError if one does not apply."""
+        """Return this format with the ``given`` options, such as the encoding or the separator, applied.
+
+        Raises ConfigError if the format does not support one of them.
+        """
         if given:
             raise ConfigError(
                 f"Shards: {next(iter(given))}= applies only to text files and tables, but the format is {self.name}. "
@@ -336,8 +342,9 @@ class TextLines:
 class _Table(Format):
     """Base class for formats with named columns. Numeric columns are read as typed arrays, and others as objects.
 
-    The schema maps each column to its type. A trailing ``?`` marks an integer or boolean column with missing values,
-    which is read as float64. An unusable column has ``ERROR_PREFIX`` followed by an error message instead of a type.
+    The schema maps each column name to a type name. A trailing ``?`` marks an integer or boolean column that has
+    missing values and is therefore read as float64. If a column cannot be read, its entry is ``ERROR_PREFIX`` followed
+    by the error message.
     """
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
@@ -494,10 +501,13 @@ SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch whe
 
 
 def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
-    """Estimate the decoded size of a row group, as a list of (rows, bytes) for consecutive chunks of its rows.
+    """Estimate how much memory a Parquet row group takes once it is decoded.
 
-    Parquet stores only the encoded size, which can be thousands of times smaller. The size of numeric columns follows
-    from their length, but dictionary-encoded strings have to be read.
+    Parquet records only the encoded size, which can be thousands of times smaller. The size of a numeric column can be
+    computed from its length, but dictionary-encoded strings have to be read and measured.
+
+    Returns:
+        A (number of rows, bytes) pair for each consecutive chunk of the row group.
     """
     group, known, strings = parquet.metadata.row_group(index), 0, list[str]()
     for k in range(group.num_columns):
@@ -635,7 +645,7 @@ class _parquet_errors:
 
 
 def _equal_parts(records: int, largest: int) -> list[int]:
-    """Split ``records`` into as few nearly equal parts of at most ``largest`` as possible, and return their sizes."""
+    """Return the sizes of the fewest nearly equal parts that hold ``records`` records, at most ``largest`` each."""
     parts = -(-records // largest)
     return [records * (k + 1) // parts - records * k // parts for k in range(parts)]
 

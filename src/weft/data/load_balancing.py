@@ -1,6 +1,6 @@
-"""Load balancing: local batch sizes that follow each worker's measured speed.
+"""Load balancing, which adapts each worker's local batch size to its measured speed.
 
-A worker's time between two exchanges is modeled as t = a + b * n for n examples. The best split of the global batch
+A worker's compute time per step is modeled as t = a + b * n for n examples. The best split of the global batch
 minimizes the time of the slowest worker. The logic is deterministic and all ranks see the same timings, so they switch
 to the same local batch sizes at the same step.
 """
@@ -32,7 +32,13 @@ class TimingModel(NamedTuple):
 
     @classmethod
     def seen(cls, shares: Sequence[int], seconds: Sequence[float], fixed: Sequence[float]) -> TimingModel:
-        """Fit the model to ``seconds`` measured at local batch sizes ``shares``, given estimated ``fixed`` costs."""
+        """Fit the model to one measured step time per rank.
+
+        Args:
+            shares: Local batch size of each rank during the measurement.
+            seconds: Measured step time of each rank.
+            fixed: Estimated part of each step time that does not depend on the batch size.
+        """
         a = [min(f, MAX_FIXED * t) for f, t in zip(fixed, seconds, strict=True)]
         return cls(a, [(t - f) / n for t, f, n in zip(seconds, a, shares, strict=True)])
 

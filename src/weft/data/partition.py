@@ -328,7 +328,7 @@ def parse(text: str) -> Partitioner:
 
 
 def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike) -> Indices:
-    """Assign extra examples, such as a validation set, to shards so that they follow the training set's partition.
+    """Partition a second dataset, such as a validation set, with the same label skew as the training set.
 
     Each label is spread over the shards in the same proportions as in the training set. A label that does not occur
     there is spread in proportion to the shard sizes.
@@ -337,10 +337,10 @@ def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike
         owner: Shard of each training example.
         seed: Random seed.
         known: Label of each training example.
-        others: Label of each extra example.
+        others: Label of each example in the second dataset.
 
     Returns:
-        The shard of each extra example.
+        The shard of each example in the second dataset.
     """
     known, others = np.asarray(known), np.asarray(others)
     result, rng = np.empty(len(others), np.int64), keyed(seed, "alike")
@@ -366,7 +366,7 @@ def check_shards(n: int, shards: int, min_size: int = 1) -> None:
 
 
 def position_in_group(group: Indices) -> Indices:
-    """Return the number of earlier entries in the same group, for each entry: [5, 5, 2, 5] -> [0, 1, 0, 2]."""
+    """For each entry of ``group``, count the earlier entries with the same value: [5, 5, 2, 5] gives [0, 1, 0, 2]."""
     order = np.argsort(group, kind="stable")
     counts = np.bincount(group)
     position = np.empty_like(group)
@@ -393,13 +393,16 @@ def _equal_split(n: int, parts: int) -> Indices:
 
 
 def _proportional_split(n: int, shares: npt.NDArray[np.float64]) -> Indices:
-    """Split ``n`` items into contiguous blocks with the fractions ``shares``, and return each item's block index."""
+    """Split ``n`` items into contiguous blocks with sizes proportional to ``shares``, and return each item's block."""
     cuts = np.rint(np.cumsum(shares[:-1]) * n)
     return np.searchsorted(cuts, np.arange(n), side="right")
 
 
 def _top_up(owner: Indices, shards: int, min_size: int, rng: np.random.Generator) -> Indices:
-    """Move random examples from the largest shards to those with fewer than ``min_size``, updating ``owner``."""
+    """Give every shard at least ``min_size`` examples, by moving random examples from the largest shards.
+
+    ``owner`` holds the shard of each example. It is modified in place and returned.
+    """
     missing = np.maximum(min_size - np.bincount(owner, minlength=shards), 0)
     # Vectorized: number each shard's examples in random order, then take those with the highest numbers.
     order = rng.permutation(len(owner))

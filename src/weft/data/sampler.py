@@ -93,9 +93,9 @@ class Sampler:
         return draw
 
     def companion(self, index: int) -> int:
-        """Return a second example with which to pad a batch that contains only example ``index``.
+        """Return the index of a second example, which is used to pad a batch that contains only example ``index``.
 
-        With a fixed partition, it comes from the same shard, unless that shard has no other example.
+        With a fixed partition, the second example comes from the same shard, unless that shard has no other example.
         """
         own = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
         if len(own) < 2:
@@ -116,9 +116,10 @@ class Sampler:
         self._bounds = bounds_of(shares, self.world, self.batch)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the JSON-serializable position, which is the same on every rank.
+        """Return the sampler's position as a JSON-serializable dict, which is the same on every rank.
 
-        ``segments`` lists [world size, examples consumed] for each segment of the current epoch.
+        ``segments`` has one [world size, examples consumed] pair for each stretch of the current epoch that ran at one
+        world size.
         """
         current = [(self.world, self._drawn)] if self._drawn else []
         return {
@@ -162,7 +163,7 @@ class Sampler:
         return self.partitioner.owners(self.num_examples, world, self.seed, self._labels, self._keys)
 
     def _arrange(self) -> Indices:
-        """Return the examples that were still unseen when the current segment began, in the order they are sampled."""
+        """Return the sampling order for the rest of the epoch, without the examples used at earlier world sizes."""
         left = keyed(self.seed, "epoch", self.epoch).permutation(self.num_examples)
         for world, drawn in self._past:
             unseen = np.ones(self.num_examples, np.bool_)
@@ -190,18 +191,19 @@ def part_of(count: int, bounds: Sequence[int], rank: int) -> tuple[int, int]:
 
 
 def opposite(index: int, start: int, size: int) -> int:
-    """Return the index half a range away from ``index``, wrapping around within [start, start + size).
+    """Return the index that is ``size // 2`` positions after ``index``.
 
-    A distant example is preferred because adjacent examples may be near-duplicates.
+    The result wraps around within [start, start + size). A distant example is preferred because adjacent examples may
+    be near-duplicates.
     """
     return start + (index - start + size // 2) % size
 
 
 def _merge(examples: Indices, owner: Indices | None) -> Indices:
-    """Interleave the shards in proportion to their sizes, preserving the order within each shard.
+    """Reorder ``examples`` so that the shards are interleaved and all run out at about the same time.
 
-    Example j of a shard of size m is sorted by the key (j + 1/2) / m, so all shards are consumed at about the same
-    relative rate.
+    ``owner`` maps each example to its shard. If it is None, the order is unchanged. Example j of a shard of size m is
+    sorted by the key (j + 1/2) / m, which preserves the order within each shard.
     """
     if owner is None:
         return examples

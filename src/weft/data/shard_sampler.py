@@ -22,7 +22,7 @@ from weft.errors import ConfigError, DataError
 
 
 class Group(NamedTuple):
-    """Parts that are shuffled together, and the number of their records that have been consumed."""
+    """A set of file parts whose records are shuffled together. ``drawn`` counts the records already consumed."""
 
     parts: tuple[int, ...]
     drawn: int
@@ -75,9 +75,9 @@ class ShardSampler:
         return Draw(own, total, epoch, last)
 
     def companion(self, index: int) -> int:
-        """Return a second record with which to pad a batch that contains only record ``index``.
+        """Return the index of a second record, which is used to pad a batch that contains only record ``index``.
 
-        It comes from the same part, unless that part has no other record.
+        The second record comes from the same part of the file, unless that part has no other record.
         """
         part = int(np.searchsorted(self._first, index, side="right")) - 1
         if self._sizes[part] < 2:
@@ -95,7 +95,10 @@ class ShardSampler:
         return [sum(size for size, _ in hand) for hand in assign_to_ranks(self._pieces([], self._shards), self.world)]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the format of ``Sampler.state_dict``. ``partition`` holds the digest of the index."""
+        """Return the sampler's position, in the same format as ``Sampler.state_dict``.
+
+        The ``partition`` entry holds a hash of the file index, so that resuming with different files is detected.
+        """
         current = [(self.world, self._drawn)] if self._drawn else []
         return {
             "num_examples": self.num_examples,
@@ -164,10 +167,14 @@ class ShardSampler:
         return hands
 
     def _rest(self, hands: Sequence[Sequence[Group]], drawn: int) -> tuple[list[Group], list[list[int]]]:
-        """Return the work that remains after the ranks together consume ``drawn`` records.
+        """Compute which records are still unread after all ranks together have consumed ``drawn`` records.
 
-        ``hands`` holds each rank's groups in reading order. The result is the partly consumed groups, and the unread
-        parts of each shard.
+        Args:
+            hands: The groups of each rank, in reading order.
+            drawn: Total number of records consumed.
+
+        Returns:
+            The groups that are partly consumed, and the unread parts of each shard that has any.
         """
         begun: list[Group] = []
         untouched: set[int] = set()

@@ -312,10 +312,10 @@ class Reader:
         return assemble(pieces, len(numbers))
 
     def missing(self, numbers: Indices) -> str:
-        """Look for a missing value (NaN) in the records with the given indices, and describe where it is.
+        """Describe the location of a missing value (NaN) in the given records, for use in an error message.
 
         Only the columns that the transform reads are checked, or all columns if there is no transform. Returns "" if no
-        value is missing.
+        value is missing, or if the records have no named columns.
         """
         records, shards = self.records(numbers), self.shards
         if not isinstance(records, Lazy):
@@ -401,7 +401,7 @@ def each(columns: Columns) -> list[Any]:
 
 
 def recorded_option(file: FileIndex, option: str) -> str:
-    """Return the value of a table option that was used to scan ``file``, or "" if it was not recorded."""
+    """Return the value that an option such as ``separator`` had when ``file`` was scanned, or "" if it is unknown."""
     if option in ("separator", "decimal"):
         return str(file.table.get(option, {"separator": ",", "decimal": "."}[option]))
     if option == "encoding":

@@ -15,7 +15,10 @@ from weft.resilience.scoreboard import Scores, none_to_nan
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
-    """Yield one line per checkpoint, with its validation metrics if any, and a last line if the run stopped early."""
+    """Yield one line of text per checkpoint, with its step, size and any validation metrics.
+
+    If the run stopped early, a final line gives the reason.
+    """
     summary, best, end = Summary(), best_of(folder), ""
     for event in read_events(folder.events) if folder.events.is_file() else ():
         if event.kind in ("eval", "resumed", "restarted"):

@@ -30,7 +30,7 @@ FORMATS = {"safetensors": ".safetensors", "torch": ".pt"}
 
 @dataclass(frozen=True)
 class Exported:
-    """The result of ``export``. ``skipped`` explains why checkpoints newer than ``step`` were not used."""
+    """The result of ``export``. ``skipped`` has a message for each newer checkpoint that could not be loaded."""
 
     path: Path
     step: int

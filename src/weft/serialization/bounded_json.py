@@ -22,9 +22,10 @@ _NOT_OPENINGS = bytes(set(range(256)) - set(b"[{\n"))
 
 
 def is_too_deep(data: bytes) -> bool:
-    """Return True if arrays and objects are nested more than ``MAX_DEPTH`` deep, without parsing ``data``.
+    """Return True if ``data`` nests JSON arrays and objects more than ``MAX_DEPTH`` levels deep.
 
-    ``data`` may hold several values. If it is invalid JSON, the answer covers at least the part before the error.
+    The check counts brackets instead of parsing, so it also works on several concatenated values. For invalid JSON, it
+    is reliable up to the first syntax error, which is as far as a parser would read.
     """
     if data.count(b"[") + data.count(b"{") <= MAX_DEPTH:
         return False
@@ -57,7 +58,7 @@ def decode_json(data: bytes, type: Any = Any) -> Any:
 
 
 def read_json_lines(path: Path, type: type[T], skip: int = 0) -> Iterator[T]:
-    """Decode a JSON Lines file in a run folder, and yield one ``type`` per line, skipping the first ``skip`` lines.
+    """Yield each line of a run folder's JSON Lines file, decoded as ``type``, after skipping ``skip`` lines.
 
     An incomplete last line is ignored, because its writer was killed or is still writing. Raises RunFolderError for any
     other invalid line.

@@ -70,10 +70,10 @@ def load_class(target: str) -> type:
 
 
 def find_class(task: str) -> str:
-    """Find the single task class in a file or module, and return a target such as "path/to/file.py:Mine".
+    """Find the only task class in a file or module, and return its target, such as "path/to/file.py:Mine".
 
-    The source is parsed but not executed. Returns "" for a module name that does not exist or defines no task. Raises
-    TaskError if a file defines no task, or if there are several.
+    The source is parsed but not executed. Returns "" if ``task`` is the name of a module that does not exist or defines
+    no task. Raises TaskError if ``task`` is a file that defines no task, or if several tasks are defined.
     """
     place = task.removesuffix(":")
     path = check_file(place) if place.endswith(".py") else source_of(place)

@@ -1,4 +1,7 @@
-"""Finds the task classes in a Python file by parsing it, because running it would import torch into the launcher."""
+"""Discovery of the task classes in a Python file.
+
+The file is parsed rather than imported, because importing it would load torch into the launcher.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,13 @@ ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object
 def task_names(source: str | bytes, file: str = "") -> list[str]:
     """Return the names of the task classes in ``source``, in order of definition.
 
-    Imported base classes are looked up in their own source files. Private and incomplete task classes are returned only
-    if there is no public, complete one. If there are none of those either, the result lists the classes whose base
-    class cannot be found, since these might be tasks.
+    The result is the first of these groups that is not empty:
 
-    Raises SyntaxError for invalid source, or ValueError for null bytes, as an import would.
+    1. Public task classes that define or inherit all required methods.
+    2. Task classes that are private or lack a required method.
+    3. Classes that might be tasks, because the source of one of their base classes cannot be found.
+
+    Like an import, this raises SyntaxError for invalid source, or ValueError for null bytes.
     """
     module = _Module(source, file)
     possible, tasks, whole = [], [], []
@@ -43,9 +48,10 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
 
 
 def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
-    """Return the source file of ``package.module`` without importing its packages, or None if there is none.
+    """Find the source file of a module from its dotted name, without importing anything.
 
-    ``folders`` replaces ``sys.path`` as the search path.
+    The search uses ``folders`` if it is given, and ``sys.path`` otherwise. Returns None if the module does not exist or
+    is not a .py file.
     """
     spec, path = None, folders
     for part in module.split("."):
@@ -69,7 +75,10 @@ class _Module:
         self.stars = [origin.removesuffix("*") for name, origin in imported if name == "*"]
 
     def origin(self, base: str) -> str:
-        """Resolve a name through the module's imports: after ``import weft as w``, "w.Task" is "weft.Task"."""
+        """Return the fully qualified name of ``base``, according to this module's imports.
+
+        For example, "w.Task" resolves to "weft.Task" after ``import weft as w``.
+        """
         first, dot, rest = base.partition(".")
         if first not in self.origins and not dot:
             for star in self.stars:
@@ -139,7 +148,10 @@ def _methods(each: ast.ClassDef) -> set[str]:
 def _ancestors(
     name: str, module: _Module, seen: frozenset[tuple[_Module, str]] = frozenset()
 ) -> Iterator[ast.ClassDef | str]:
-    """Yield a class and all its ancestors. An ancestor whose source is not parsed is yielded as its full name."""
+    """Yield the syntax tree nodes of the class ``name`` and of all its base classes, following imports.
+
+    A base class whose source is not parsed, such as one from Weft or torch, is yielded as a dotted name instead.
+    """
     if (module, name) in seen:
         return
     seen |= {(module, name)}

@@ -11,7 +11,13 @@ from typing import Any, NamedTuple
 
 
 class BuiltinTask(NamedTuple):
-    """A built-in task: its "module:Class" path, a one-line summary, and the option that takes a data file, if any."""
+    """A registry entry for a built-in task.
+
+    Attributes:
+        target: Import path of the task class, as "module:Class".
+        summary: A one-line description.
+        file: Name of the task option that holds the path of the user's data file, or "" if there is none.
+    """
 
     target: str
     summary: str

@@ -202,7 +202,10 @@ def count_before(group: Ints, hour: Floats, oldest: float, newest: float, counte
 
 
 def by_group(group: Ints) -> tuple[Ints, Ints]:
-    """Return the indices that stably sort ``group``, and the start of each sorted element's group in that order."""
+    """Sort the transactions by group, keeping their order within each group.
+
+    Returns the indices that sort ``group``, and for each sorted position, the position at which its group starts.
+    """
     order = np.argsort(group, kind="stable")
     return order, np.searchsorted(group[order], group[order])
 
@@ -310,7 +313,10 @@ class Fraud(Task):
         return FraudNet(*sizes, self.dim, self.hidden, self.sparse)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Return datasets of (card, merchant, features (8,), label) in chronological order."""
+        """Return the training and validation datasets, each in chronological order.
+
+        An example is a tuple of the card ID, the merchant ID, a vector of eight features, and the label.
+        """
         s, cut = self.stream(), self._cut
         mean, deviation = s.figures[:cut].mean(0), s.figures[:cut].std(0)
         deviation[deviation == 0] = 1  # a short stream may have no fraud reports

@@ -139,7 +139,7 @@ class Keyboard(Task):
         return NextWord(len(self.corpus.words), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Return datasets of (context words (CONTEXT,), next word)."""
+        """Return the training and validation datasets. An example is ``CONTEXT`` word IDs and the next word's ID."""
         first, second = (TensorDataset(part.before, part.following) for part in self.corpus[2:])
         return first, second
 

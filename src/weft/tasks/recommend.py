@@ -81,7 +81,11 @@ def called(source: bytes) -> set[str]:
 
 
 class Table(NamedTuple):
-    """The interactions of U files with I names, split into training (``known``) and validation (``held``) masks."""
+    """A record of which of U source files call which of I function names.
+
+    The boolean matrix ``known`` marks the calls that are used for training, and ``held`` marks those that are held out
+    for validation.
+    """
 
     files: list[str]
     names: list[str]
@@ -256,7 +260,10 @@ class Recommend(Task):
 
 
 def recall(scores: Tensor, held: Tensor) -> Tensor:
-    """Return each row's recall at ``TOP``, given ``scores`` and a mask ``held`` of the relevant items, both (B, I)."""
+    """Return, for each row, the fraction of its relevant items that are among its ``TOP`` highest scores.
+
+    ``scores`` and the boolean mask ``held``, which marks the relevant items, both have shape (B, I).
+    """
     best = scores.topk(min(TOP, scores.shape[1]), dim=1).indices
     found: Tensor = held.gather(1, best).sum(1).double() / held.sum(1)
     return found

@@ -8,7 +8,8 @@ from torch import Tensor
 def squares(predicted: Tensor, target: Tensor) -> dict[str, tuple[Tensor, float]]:
     """Return the (sum, count) pairs that ``Task.evaluate`` reports for a regression batch.
 
-    They cover the squared errors, the targets and the squared targets. ``mean_squares`` turns them into metrics.
+    The sums are those of the squared errors, the targets and the squared targets. ``mean_squares`` computes the mean
+    squared error and the target variance from them.
     """
     predicted, target = predicted.double(), target.double()
     n = target.numel()

@@ -74,7 +74,7 @@ class Synthetic(Task):
         return nn.Linear(FEATURES, LABELS)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Return datasets of (features (60,), label), with labels from 0 to 9."""
+        """Return the training and validation datasets. An example has 60 features and a label from 0 to 9."""
         rng = keyed(self.number, "synthetic")
         sizes = np.full(self.num_clients, self.examples)
         if not self.examples:

@@ -108,9 +108,10 @@ class Text(ByteLM):
 
     @contextmanager
     def _opened(self, path: str) -> Iterator[tuple[BinaryIO, int]]:
-        """Open a file as decompressed, decoded text, and yield it with its size in bytes.
+        """Yield a binary file with the uncompressed content of ``path``, together with its size in bytes.
 
-        This does not reject binary files, because ``Shards`` does so when it scans them.
+        The content is converted to UTF-8, unless the encoding is "raw". Files that are not text are not rejected here,
+        because ``Shards`` rejects them when it scans the training data.
         """
         with open_file(path) as file:
             text = plain(file, path, identify(file, path, encoding=self.encoding, cure=""))

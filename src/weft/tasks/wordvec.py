@@ -156,7 +156,7 @@ class Noise:
 
 
 class Prepared(NamedTuple):
-    """The training and validation data, with words given as embedding rows rather than token IDs."""
+    """The training and validation data, in which each word is represented by its row in the embedding tables."""
 
     row: Tensor  # (V,) int64: embedding row of each word
     train: Tensor  # (N, 2) int32: center and context word
@@ -223,7 +223,7 @@ def prepare(
 
 
 def win_rate(true: Tensor, false: Tensor) -> Tensor:
-    """Return the fraction of its negatives that each example's positive outscores. A tie counts as half.
+    """For each example, return the fraction of negatives that score lower than the positive. A tie counts as half.
 
     Args:
         true: Positive scores, with shape (B, 1).
@@ -327,7 +327,11 @@ class WordVec(Task):
         return SkipGram(self.rows or len(self._prepared().row), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Return datasets of (center, context) embedding rows. Validation examples also include fixed negatives."""
+        """Return the training and validation datasets.
+
+        An example is a (center, context) pair of words, given as embedding indices. Each validation example also has a
+        fixed set of negatives.
+        """
         prepared = self._prepared()
         return TensorDataset(prepared.train), TensorDataset(prepared.test, prepared.negatives)
 

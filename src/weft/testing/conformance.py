@@ -162,7 +162,10 @@ class _Processes:
             os._exit(0)
 
     def _collect(self, children: dict[int, tuple[int, int]], until: float) -> list[Outcome]:
-        """Wait for each rank's outcome. A process suspended by SIGSTOP counts as dead once all others have exited."""
+        """Wait for all ranks to finish, and return their outcomes.
+
+        A rank that was suspended with SIGSTOP is not waited for, and is reported as dead.
+        """
         pipes = {pipe: rank for rank, (_, pipe) in children.items()}
         data = dict.fromkeys(children, b"")
         while pipes and time.monotonic() < until:
@@ -306,7 +309,10 @@ def allocated_buffers_are_reduced(make: Make, world: int) -> None:
 
 
 def all_gather_keeps_rank_order(make: Make, world: int) -> None:
-    """Check that all-gather returns copies in rank order, even if their lengths in dim 0 differ or are zero."""
+    """Check that all-gather returns a copy of each rank's tensor, in rank order.
+
+    The tensors may be empty, or differ in the size of their first dimension.
+    """
     cases: list[tuple[Callable[[int], tuple[int, ...]], torch.dtype]] = [
         (lambda rank: (rank, 3), torch.float32),
         (lambda rank: (world - rank,), torch.int64),
@@ -597,7 +603,7 @@ def a_frozen_peer_is_named(make: Make, world: int) -> None:
 
 
 def a_peer_that_leaves_is_named(make: Make, world: int) -> None:
-    """Check that the other ranks report a peer that closes its link, as it does when its own code fails."""
+    """Check that if a rank closes its link early, the others raise ``PeerLost`` and name that rank."""
     if world == 1:
         return
 

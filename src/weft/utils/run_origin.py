@@ -37,10 +37,14 @@ def hash_seed_for(environ: Mapping[str, str]) -> int:
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """A fingerprint of a training example, for detecting changed data.
+    """A fingerprint of a training example, which is used to detect that the data has changed.
 
-    ``exact`` is a digest of everything but the floating-point values, or "" if the example differs on every access.
-    ``total`` is a weighted sum of the floating-point values, and ``size`` is the same sum of their magnitudes.
+    Floating-point values are compared with a tolerance, so they are summed instead of hashed.
+
+    Attributes:
+        exact: A hash of everything except the floating-point values, or "" if the example differs on every access.
+        total: A weighted sum of the floating-point values.
+        size: The same weighted sum of their absolute values, which scales the tolerance.
     """
 
     exact: str = ""
@@ -52,13 +56,13 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 
 
 def differing(then: Sequence[Sample], now: Sequence[Sample]) -> tuple[int, int]:
-    """Return the number of examples that have changed, and the number that could be compared."""
+    """Compare two lists of fingerprints, and return how many examples differ and how many could be compared."""
     pairs = [(a, b) for a, b in zip(then, now) if a.exact and b.exact]
     return sum(not a.equals(b) for a, b in pairs), len(pairs)
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """Identifies the job that started a run, so that a restart of the same job can be recognized.
+    """The identity of the job that started a run, which is used to recognize a restart of the same job.
 
     Attributes:
         agents: The IDs of torchrun's agent processes, one per host. They survive a restart of the workers.

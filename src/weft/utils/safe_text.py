@@ -39,12 +39,12 @@ def hide_passwords(text: str) -> str:
 
 
 def hide_option(name: str, value: str) -> str:
-    """Return the value of an option without passwords. The whole value is hidden if ``name`` suggests a password."""
+    """Return an option's value with any passwords masked. If ``name`` suggests a secret, the whole value is masked."""
     return HIDDEN if value and _PASSWORD_NAME.search(name) else hide_passwords(value)
 
 
 def hide_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply ``hide_option`` to each option. Values without a password keep their type."""
+    """Return a copy of ``options`` with passwords masked. Values that contain no password are unchanged."""
     shown = {name: hide_option(name, str(value)) for name, value in options.items()}
     return {
         name: value if value is None or shown[name] == str(value) else shown[name] for name, value in options.items()

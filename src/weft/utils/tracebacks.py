@@ -11,10 +11,10 @@ _FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+.*\n(?:    .*\n)*', r
 
 
 def for_user(traceback: str) -> str:
-    """Shorten a formatted traceback to the part that helps a task's author.
+    """Shorten a formatted traceback to the part that helps the author of a task.
 
-    If the traceback passes through user code, Weft's frames are removed. Otherwise it is returned unchanged, except
-    that one of Weft's own errors gives "", because its message is sufficient.
+    If the traceback passes through user code, Weft's frames are removed. Without user code, the result is "" for a Weft
+    error, whose message is sufficient, and the full traceback for any other exception.
     """
     files = [found["file"] for found in _FRAME.finditer(traceback + "\n")]
     if all(is_library(file) for file in files):
@@ -23,7 +23,7 @@ def for_user(traceback: str) -> str:
 
 
 def frames_of_task(traceback: str) -> str:
-    """Return only the frames that belong to neither Weft nor a library."""
+    """Return the frames of a formatted traceback that are in user code, rather than in Weft or another library."""
     frames = _FRAME.finditer(traceback + "\n")
     return "".join(found[0] for found in frames if not is_library(found["file"])).rstrip()
 

@@ -39,7 +39,7 @@ def is_number(cell: str) -> bool:
 
 
 def plain_amount(cell: str) -> str:
-    """Convert an amount to a plain number, such as "(12 €)" to "-12". Other cells are returned unchanged."""
+    """Strip currency and percent signs from a number, and rewrite accounting negatives: "(12 €)" becomes "-12"."""
     if (cell[:1].isdecimal() and cell[-1:].isdecimal()) or not has_digit(cell):
         return cell
     for written, plain in AMOUNTS:

@@ -53,7 +53,10 @@ ESCAPED = rb'\\"[^"%b\r\n]'  # a quote escaped with a backslash, which is not va
 
 
 class PartType(NamedTuple):
-    """The type of a column within one part: null, bool, int64, double, ``MAY_BE_IDS`` or string."""
+    """The type that was inferred for a column from one part of the file.
+
+    ``kind`` is "null", "bool", "int64", "double", "string" or ``MAY_BE_IDS``.
+    """
 
     kind: str
     missing: bool
@@ -113,9 +116,9 @@ class ColumnTypes:
         self._codes = codes(table.separator)
 
     def learn(self, parts: Iterable[Part]) -> Iterator[tuple[Part, int]]:
-        """Update the types from each part, and yield the part with its number of records.
+        """Infer the column types from ``parts``, and yield each part together with its number of records.
 
-        Parts are parsed in threads, because parsing dominates the scan and releases the GIL.
+        The parts are parsed in a thread pool, because parsing takes most of the time and releases the GIL.
         """
         threads = min(MAX_SCAN_THREADS, len(os.sched_getaffinity(0)))
         waiting: deque[tuple[Part, Future[tuple[int, dict[str, PartType]]]]] = deque()
@@ -271,10 +274,10 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
 
 
 def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: BinaryIO) -> None:
-    """Raise DataError if stray quotes merge several lines that each look like a record.
+    """Raise DataError if stray quotation marks join several lines that each look like a record into a single one.
 
-    This happens in files written without quoting. Multi-line prose can contain commas too, so unless the separator is a
-    tab, the check requires at least three lines and a numeric column.
+    This happens in files that were written without quoting. A legitimate multi-line value can contain commas too, so
+    unless the separator is a tab, the error is raised only for three or more lines that share a numeric column.
     """
     width, separator = len(table.columns), table.separator.encode()
     if width < 2 or b'"' not in data or data.count(b"\n", 0, -1) < part.lines:
@@ -337,7 +340,7 @@ class TextColumns:
 
     @classmethod
     def read(cls, file: BinaryIO, part: Part, table: TableFormat, schema: Mapping[str, str], first: int) -> TextColumns:
-        """Load ``part``. ``first`` is the number of records before it in the file."""
+        """Read and parse one part of ``file``. ``first`` is the number of records that precede the part."""
         import pyarrow as pa
 
         data = part.read(file)

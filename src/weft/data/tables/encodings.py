@@ -101,9 +101,9 @@ def is_utf8(text: str) -> bool:
 
 
 def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
-    """Build the error for invalid UTF-8, with suggested encodings.
+    """Return a DataError that locates the first invalid UTF-8 byte in ``data`` and suggests other encodings.
 
-    ``data`` holds complete lines of the file, starting at ``first_line``. More lines narrow down the suggestions.
+    ``data`` must hold complete lines of the file, and ``first_line`` is the line number of the first one.
     """
     good = re.split(INVALID_BYTE, decoded(data), maxsplit=1)[0].encode()
     line, column = first_line + good.count(b"\n"), len(good) - good.rfind(b"\n")
@@ -141,9 +141,10 @@ def decoded_by_all(data: bytes) -> Iterator[tuple[str, str]]:
 
 
 def _strangeness(text: str) -> float:
-    """Score how garbled a decoded text looks, as the number of oddities per non-ASCII character.
+    """Score how likely it is that ``text`` was decoded with the wrong encoding. Ordinary text scores 0.
 
-    Oddities include control characters, symbols inside words, and words that mix scripts. Ordinary text scores 0.
+    The score is the fraction of non-ASCII characters that look out of place, such as control characters, symbols inside
+    words, and adjacent letters from different scripts.
     """
     strange = wide = 0
     for before, c, after in zip(" " + text, text, text[1:] + " "):

@@ -162,7 +162,10 @@ def _ends_with_returns(text: bytes) -> bool:
 
 
 def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
-    """Return the content as UTF-8 text: ``file`` itself if it needs no conversion, and otherwise a temporary file."""
+    """Return a binary file that holds the content of ``file`` as uncompressed UTF-8 text.
+
+    This is ``file`` itself if it needs no conversion, and a temporary file otherwise.
+    """
     if content.is_plain:
         return file
     if content.packed == "spreadsheet":
@@ -264,7 +267,10 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
 
 
 def uncompressed_name(path: str) -> str:
-    """Return the name of a compressed file's content, such as clicks.csv for clicks.csv.gz, or the member of a ZIP."""
+    """Return the name that a file has after decompression, such as clicks.csv for clicks.csv.gz.
+
+    For a ZIP archive, this is the name of the file inside it. Other paths are returned unchanged.
+    """
     stem, suffix = os.path.splitext(path)
     if suffix.lower() not in COMPRESSION_SUFFIXES:
         return path
@@ -342,9 +348,10 @@ def _workbook(file: BinaryIO, path: str) -> Any:
 
 
 def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
-    """Return the name of the sheet to read.
+    """Return the name of the sheet to read from a spreadsheet.
 
-    Unless the user specified one in ``wanted``, this is the only sheet with a table, or else the only non-empty sheet.
+    If ``wanted`` is empty, the sheet is chosen automatically. It is the only one with several rows and columns, or else
+    the only one that is not empty. Raises DataError if there is no such sheet.
     """
     book = _workbook(file, path)
     names = list(book.sheet_names)

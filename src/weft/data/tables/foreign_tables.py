@@ -37,7 +37,10 @@ MAIN_TABLE_RATIO = 4  # a page's main table must have this many times the cells 
 
 
 def detect_foreign_format(head: bytes) -> str:
-    """Detect a nonstandard table format from a file's first bytes. Return ``HTML``, ``BACKSLASHES`` or "" for CSV."""
+    """Detect from the first bytes of a file whether it must be converted to standard CSV.
+
+    Returns ``HTML`` for an HTML or XML page, ``BACKSLASHES`` for CSV with backslash-escaped quotes, and "" otherwise.
+    """
     if PAGE.match(head):
         return HTML
     if b'\\"' not in head or not ESCAPED_QUOTE.search(head):
@@ -48,7 +51,7 @@ def detect_foreign_format(head: bytes) -> str:
 
 
 def stated_encoding(head: bytes) -> str:
-    """Return the charset that a page declares, or "" if it is missing or unknown."""
+    """Return the encoding that an HTML or XML page declares, or "" if it declares none that Python knows."""
     found = CHARSET.search(head[:4096])
     try:
         return codecs.lookup(found[1].decode()).name if found else ""
@@ -133,7 +136,7 @@ class _Page(HTMLParser):
             self.title += data.strip()
 
     def _continue_rowspans(self) -> None:
-        """Append the cells that span into the current position from earlier rows."""
+        """Fill in the next cells of the current row that are covered by a ``rowspan`` from an earlier row."""
         row = self._open[-1][-1]
         while len(row) in self._below:
             rows, text = self._below.pop(len(row))

@@ -90,7 +90,8 @@ class TableOptions:
 class TableFormat:
     """The detected layout of a table.
 
-    ``columns`` has one name per position. Trailing columns without a name or values are named "" and are skipped.
+    ``columns`` holds the name of every column, in order. Empty columns at the end, which come from trailing separators,
+    have the name "" and are not read.
     """
 
     path: str
@@ -207,10 +208,10 @@ def split(text: str, separator: str) -> list[str]:
 
 
 def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
-    """Split the rows into cells, stripping the comment markers that NumPy and others put before titles and headers.
+    """Split the rows into cells, after removing comment markers such as ``#`` from the leading rows.
 
-    A commented header may be separated by spaces instead of ``separator``. A ``#`` above a column of values is kept as
-    that column's name.
+    NumPy and other programs write the header as a comment, sometimes with spaces instead of ``separator`` between the
+    names. A ``#`` that is itself the name of the first column is kept.
     """
     cells = [split(row.text, separator) for row in rows]
     width = _width([row for row in cells if any(row)] or cells)
@@ -296,7 +297,10 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
 
 
 def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row], str]:
-    """Strip an Excel-style ``sep=;`` first line, and return the remaining rows and the separator."""
+    """Determine the separator from the user's options, or else from an Excel-style ``sep=;`` first line.
+
+    Returns the rows without that line, and the separator, which is ``AUTO`` if neither source specifies it.
+    """
     stated = re.fullmatch(r'"?sep=(.)"?', rows[0].text.strip("\r\n"))
     if stated and len(rows) > 1:
         return rows[1:], stated[1] if options.separator == AUTO else options.separator
@@ -307,9 +311,9 @@ def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row]
 
 
 def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) -> tuple[str, str]:
-    """Detect the column separator if it is ``AUTO``, and return it together with the decimal separator.
+    """Return the column separator and the decimal separator, detecting the former if it is ``AUTO``.
 
-    The decimal separator is returned unchanged, unless the table is a single column of numbers with decimal commas.
+    ``decimal`` is returned unchanged, unless the table turns out to be a single column of numbers with decimal commas.
     """
     if separator != AUTO:
         return separator, decimal
@@ -341,11 +345,11 @@ def _score(rows: list[Row], separator: str) -> float:
 
 
 def _separator_from_header(rows: list[Row], best: str, candidates: list[str]) -> str:
-    """Return ``best``, unless the header shows that another candidate is the separator.
+    """Use the header to double-check the highest-scoring separator, ``best``, and return the separator to use.
 
-    The other candidate must split the header and the records into the same number of cells. It wins if ``best`` does
-    not split the header (``5,5;0;250`` under ``id,rgb``), or if ``best`` is always followed by a space, as in prose
-    (``7;Miller, Ann`` under ``id;name, first``).
+    Another candidate is preferred only if it splits the header and the records into the same number of cells, and there
+    is evidence against ``best``. Either ``best`` does not split the header (the header is ``id,rgb`` and a record is
+    ``5,5;0;250``), or it is always followed by a space, as in prose (``7;Miller, Ann``).
     """
     cells = {s: [split(row.text, s) for row in rows] for s in candidates}
     start = next((k for k in range(len(rows)) if any(len(cells[s][k]) > 1 for s in candidates)), 0)  # skip titles
@@ -401,9 +405,10 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
 
 
 def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) -> None:
-    """Check that a table whose records have one more value than its header starts with row names, as in R exports.
+    """Raise DataError unless the first column holds row names, for a table with one more column than header names.
 
-    Raises DataError otherwise, because the last column may be unnamed or a decimal comma may have split a number.
+    R exports tables in this form. Without row names, the extra column is ambiguous: the last column may be unnamed, or
+    a decimal comma may have split a number in two.
     """
     columns = list(zip(*(fit(each, width) for each in cells)))
     is_text = kind_of_cells(columns[0]) == "text" and len({*columns[0]}) == len(columns[0])
@@ -429,7 +434,10 @@ def _is_spaced(rows: list[Row], separator: str) -> bool:
 
 
 def _width(cells: list[list[str]]) -> int:
-    """Return the most common number of cells in the last two thirds of the rows, which skips any titles."""
+    """Estimate the number of columns, as the most common number of cells in a row.
+
+    The first third of the rows is ignored, because it may contain titles.
+    """
     counts = Counter(len(c) for c in cells[-max(1, len(cells) * 2 // 3) :])
     return max(counts.items(), key=lambda item: (item[1], item[0]))[0]
 
@@ -438,7 +446,7 @@ def _width(cells: list[list[str]]) -> int:
 
 
 def _after_blank(file: BinaryIO, begin: int, separator: str) -> int:
-    """Return the offset after any blank lines at ``begin``. A line of quoted empty values counts as a record."""
+    """Return the byte offset of the first non-blank line from ``begin`` on. Lines of only separators are blank."""
     blank = re.match(rb"([ \t%b]*\r?\n)*" % re.escape(separator.encode()), os.pread(file.fileno(), TAIL, begin))
     return begin + (blank.end() if blank else 0)
 

@@ -20,9 +20,18 @@ BESIDE_UNIT = "[-+0-9.,'\u2019 \u00a0\u202f()]|[eE][-+]?[0-9]+$|(?i)inf(inity)?"
 def find_decimal(
     cells: Sequence[list[str]], lines: Sequence[int], kinds: list[str], separator: str, path: str
 ) -> tuple[str, dict[int, str]]:
-    """Return the decimal separator, and an error message for each column whose numbers remain ambiguous.
+    """Detect the decimal separator of a table from a sample of its records.
 
-    ``cells`` holds sample records, ``lines`` their line numbers, and ``kinds`` the kind of each column.
+    Args:
+        cells: The sampled records, split into cells.
+        lines: Line number of each record.
+        kinds: Kind of each column, such as "number" or "text".
+        separator: The column separator.
+        path: File name for error messages.
+
+    Returns:
+        The decimal separator, and a dict that maps the index of each column with ambiguous numbers, such as 1,234, to
+        an error message.
     """
     sure: dict[str, tuple[int, str]] = {}
     unclear: dict[int, tuple[str, int, str]] = {}
@@ -129,8 +138,8 @@ class Amounts(NamedTuple):
 def amounts(texts: Any, decimal: str) -> Amounts:
     """Convert Arrow strings to float64, accepting financial notation as well as plain numbers.
 
-    This covers currencies ($ 12), accounting negatives ((12) and 12-), percentages (12 % is 0.12) and Indian digit
-    grouping (10,00,000). The result also lists the units that were found.
+    This covers currencies ("$ 12"), accounting negatives ("(12)" and "12-"), percentages ("12 %" is 0.12) and Indian
+    digit grouping ("10,00,000"). The result also lists the units that were found.
     """
     import pyarrow as pa
     from pyarrow import compute as pc

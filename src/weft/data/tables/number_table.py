@@ -1,4 +1,4 @@
-"""Reading of small numeric tables that configure a run. They support the same file formats as training data."""
+"""A reader for small numeric tables, in CSV or spreadsheet files, that are used to configure a run."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
 
 
 def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> tuple[list[int], list[int]]:
-    """Group records as ``pieces`` does, and return the byte offsets that delimit the parts and their record counts."""
+    """Split a file into parts with ``pieces``, and return the parts' boundary offsets and their record counts."""
     parts = list(pieces(ends, begin, part_bytes, most, path))
     return [begin, *(part.end for part in parts)], [part.lines for part in parts]
 

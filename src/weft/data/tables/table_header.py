@@ -1,8 +1,8 @@
 """Header detection for text tables.
 
-A header may have titles above it and units below it. Rows are classified by comparing them with later rows: words above
-numbers or dates are column names. Numbers can be names too, such as sensor IDs or years. Ambiguous cases raise a
-DataError that asks for ``header=``.
+The header is not always the first line, and may be followed by a row of units. It is found by comparing the first rows
+with later ones: a word at the top of a column of numbers or dates is a column name. Numbers such as sensor IDs or years
+can be column names too. If the header is ambiguous, a DataError asks the user to set ``header=``.
 """
 
 from __future__ import annotations
@@ -92,29 +92,36 @@ class _TopRows:
         return len(trimmed(row)) > max(1, self.width // 2) or (self.width <= 2 and len(row) >= self.width)
 
     def _names(self, k: int) -> list[str]:
-        """Return row ``k`` as column names. If the row lacks a name for the first column, as in R exports, add ""."""
+        """Return the cells of row ``k`` as column names.
+
+        R omits the name of the first column, so an empty name is prepended if the row is one cell short.
+        """
         row = self.cells[k]
         is_short = len(row) == self.width - 1 > 1 and self.kinds[-1]
         return [unicodedata.normalize("NFC", cell) for cell in fit(["", *row] if is_short else row, self.width)]
 
     def _above_text(self) -> Header:
-        """Return the header of a table without number or date columns: the first row, unless it is all numbers."""
+        """Find the header of a table that has no number or date columns.
+
+        The first row after any titles is taken as the header, unless it contains only numbers.
+        """
         has_names = not all(map(is_number, self.cells[self.start]))
         return Header(self.start + has_names, self._names(self.start) if has_names else [])
 
     # -- words above numbers or dates
 
     def _count_words(self, k: int) -> tuple[int, int]:
-        """Count the words and the other non-empty cells that row ``k`` has in number or date columns."""
+        """Return how many of row ``k``'s cells in number or date columns are words, and how many hold other values."""
         typed = [cell for cell, kind in zip(self.cells[k], self.kinds) if kind in ("number", "date") and cell]
         words = sum(map(is_word, typed))
         return words, len(typed) - words
 
     def _may_name(self, k: int) -> bool:
-        """Return True if row ``k``, which has words in number or date columns, can be a header and not a bad record.
+        """Return True if row ``k``, which has words in number or date columns, is a header rather than a bad record.
 
-        Any numbers in the row must be plausible column names: distinct, and either integers or far outside their
-        column's range. A row that fails this test but has a word in a date column is ambiguous, and raises DataError.
+        Any numbers in the row must be plausible column names: they must be distinct, and either integers or much larger
+        than the values below them. If they are not, but the row has a word in a date column, the row is ambiguous and
+        DataError is raised.
         """
         row = self.cells[k]
         beside = [
@@ -128,7 +135,10 @@ class _TopRows:
         return False
 
     def _is_beyond(self, column: int) -> bool:
-        """Return True if the column's first number is far larger than the rest, like an ID written as 773,869."""
+        """Return True if the number at the top of the column is much larger than the values below it.
+
+        Such a number is probably a column name, for example a sensor ID that is written as 773,869.
+        """
         first, *values = (
             abs(rough_value(row[column], grouped=True))
             for row in [self.cells[self.start], *self.later]
@@ -157,7 +167,7 @@ class _TopRows:
     def _after_units(self, k: int) -> int:
         """Return the index of the first data row at or after row ``k``, skipping text-only rows such as units.
 
-        A row whose only word contains a digit counts as a data row with a malformed value.
+        A row with a single malformed value, such as "12x", still counts as a data row.
         """
         while k + 1 < len(self.cells):
             words, fitting = self._count_words(k)
@@ -218,7 +228,7 @@ def _are_consecutive(cells: list[str]) -> bool:
 
 
 def _breaks_count(cell: str, column: list[str]) -> bool:
-    """Return True if ``column`` counts in equal steps and the cell above it is not part of that sequence."""
+    """Return True if ``column`` is an evenly spaced integer index, and the ``cell`` above it does not belong to it."""
     if len(column) < 5 or not all(map(str.isdecimal, column)):
         return False
     steps = {rough_int(b) - rough_int(a) for a, b in pairwise(column)}
@@ -230,7 +240,11 @@ def _breaks_count(cell: str, column: list[str]) -> bool:
 
 
 def _above_numbers(first: list[str], columns: list[list[str]]) -> bool | None:
-    """Return whether a row of integers is the header of an all-numeric table, or None if it is ambiguous."""
+    """Check whether the first row of an all-numeric table, which holds only integers, is a header.
+
+    Returns True if the row is 0, 1, 2 and so on, as pandas writes it. Returns None (ambiguous) if every cell is much
+    larger than the fractional values below it, and False otherwise.
+    """
     if len(first) > 2 and first == [str(k) for k in range(len(first))]:
         return True
     for cell, column in zip(first, columns):

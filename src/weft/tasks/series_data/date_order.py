@@ -110,7 +110,10 @@ def time_order(cells: Sequence[str]) -> Order | None:
 
 
 def _is_regular(years: Sequence[float]) -> bool:
-    """Return True if each year spans about the same number of rows, unlike a measurement with irregular plateaus."""
+    """Return True if every year is repeated over about the same number of consecutive rows.
+
+    This distinguishes a column of years from a measurement that happens to have values in the same range.
+    """
     rows = [len(list(same)) for _, same in groupby(years)][1:-1]
     return len(rows) > 2 and max(rows) - min(rows) <= 1 + max(rows) // 10
 
@@ -161,9 +164,9 @@ def _are_counted(cells: Sequence[str]) -> bool:
 
 
 def _moments(dates: Sequence[str], reading: tuple[bool, bool]) -> list[float]:
-    """Convert dates to minutes using one of ``READINGS``.
+    """Convert dates to minutes since year 0, or return an empty list if any of them cannot be parsed.
 
-    Return an empty list if any date is invalid in that format.
+    ``reading`` is an entry of ``READINGS``, which specifies the order of the year, month and day.
     """
     moments = [_moment(cell, reading) for cell in dates]
     return [moment for moment in moments if moment is not None] if None not in moments else []
@@ -221,7 +224,7 @@ def _parts(cell: str) -> list[tuple[int, str]]:
 
 
 def _normalize_date(cell: str) -> str:
-    """Rewrite other date formats into one that ``DATE`` matches."""
+    """Normalize a date such as "20240131" or "Jan 05, 2024" to a format that ``DATE`` matches."""
     if match := COMPACT.fullmatch(cell):
         return "-".join(match.groups()[:3]) + (f" {match[4]}:00" if match[4] else "")
     if match := QUARTER.fullmatch(cell):
@@ -244,7 +247,7 @@ def month_of(word: str) -> str:
 
 
 def _minutes(key: tuple[float, ...]) -> float:
-    """Return the minutes since year 0 in the Gregorian calendar. Two-digit years map to 1970-2069."""
+    """Convert a (year, month, day, ...) tuple to minutes since year 0. Two-digit years map to 1970-2069."""
     year, month, day, hour, minute, second = (*key, 0, 0, 0)[:6]
     year += 0 if year > 99 else 2000 if year < 70 else 1900
     # start the year in March, so leap days come last

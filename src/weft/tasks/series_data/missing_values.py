@@ -75,7 +75,10 @@ class MissingMarkers:
 
 
 def check_no_sentinels(values: Values, missing: Missing, where: str) -> None:
-    """Raise DataError if a typical sentinel such as -999.9 is too far from the other values to be a measurement."""
+    """Raise DataError if ``values`` appears to use a placeholder such as -999.9 for missing data.
+
+    A common placeholder is reported only if it is too far from the other values to be a real measurement.
+    """
     distinct, counts = np.unique(values[np.isfinite(values)], return_counts=True)
     low, high = 0, len(distinct)
     while low < high and _is_sentinel(distinct[low]):

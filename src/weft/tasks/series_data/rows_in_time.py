@@ -1,4 +1,4 @@
-"""Use of a table's date or index columns to find the chronological order of its rows and any gaps in time."""
+"""Detection of the chronological order of a table's rows, and of gaps in time, from its date or index columns."""
 
 from __future__ import annotations
 
@@ -58,7 +58,10 @@ class TimeOrder:
         self._check_no_turns()
 
     def _is_newest_first(self) -> bool:
-        """Infer the direction from the first date column, or else from a monotonic column such as an index."""
+        """Return True if the rows are in reverse chronological order.
+
+        The order is inferred from the first date column, or else from a sorted column such as a row index.
+        """
         beside = {column: _first(self.records[column]) for column in self.beside}
         for column, cells in beside.items():
             if order := date_order(cells):
@@ -92,7 +95,11 @@ class TimeOrder:
             self.gaps = find_gaps(lambda row: clock(_cell(texts[row])), len(texts))
 
     def _check_tells_time(self, column: str, cells: Sequence[str]) -> None:
-        """Raise DataError if a descending numeric column may be a countdown, as its name suggests no time or ID."""
+        """Raise DataError if it is unclear whether a descending numeric column means that the newest row is first.
+
+        The column could also be a countdown, so it is trusted only if it has no name or its name suggests a time or an
+        ID.
+        """
         name = self._name(column)
         if self.table.has_header and all(map(is_number, cells)) and not (name.isdecimal() or TIME_OR_ID.search(name)):
             raise DataError(

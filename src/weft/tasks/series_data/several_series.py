@@ -109,9 +109,11 @@ def _name_months_or_days(words: Collection[str]) -> bool:
 
 
 def _are_ids(moments: Sequence[tuple[str, ...]], cells: Sequence[str], spans: Sequence[int]) -> bool:
-    """Return True if ``cells`` look like series IDs, because the same set of integers recurs at most timestamps.
+    """Return True if the column ``cells`` appears to identify which series each row belongs to.
 
-    Integers that evenly cover a period in ``spans``, such as the hours 0 to 23, are part of the time and not IDs.
+    This is the case if the same set of integers recurs at most timestamps. Integers that subdivide a day or an hour,
+    such as the hours 0 to 23, are part of the time and are not IDs. ``spans`` lists the possible lengths of such a
+    period, such as 24.
     """
     at_once = defaultdict[tuple[str, ...], list[str]](list)
     for moment, cell in zip(moments, cells):

@@ -107,9 +107,9 @@ class _Column:
         return values
 
     def _check_units(self, units: Mapping[str, str]) -> None:
-        """Raise DataError if the column mixes units.
+        """Raise DataError if the column mixes units, such as dollars and euros.
 
-        A currency may be omitted on some rows, but a percent sign may not.
+        Plain numbers may be mixed with amounts in one currency, but not with percentages.
         """
         self.units = {**units, **self.units}
         named = [unit for unit in self.units if unit]
