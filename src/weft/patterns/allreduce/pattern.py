@@ -248,9 +248,9 @@ class AllReduce(Pattern):
         steps: int = 0,
         early: Sequence[int] = (),
     ) -> LinkPlan | None:
-        """Return the traffic within a group of ``workers``, or None for a single worker.
+        """Predict the all-reduce traffic per step in a group of ``workers`` workers, or return None for one worker.
 
-        ``early`` lists the sizes in bytes of the buckets that are sent separately during the backward pass.
+        ``early`` lists the sizes in bytes of the gradient buckets that are sent separately during the backward pass.
         """
         if workers == 1:
             return None

@@ -81,7 +81,7 @@ class RobustMean(GradientAllReduce):
 class LocalMomentumBuffers(FlatBuffers):
     """Gradient buffers that apply momentum on each worker, before the gradients are aggregated.
 
-    Checkpoints store each rank's momentum divided by the world size, which is the format that the codecs use.
+    Checkpoints store each rank's momentum divided by the world size, in the same format as with gradient compression.
     """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, momentum: Momentum) -> None:

@@ -72,7 +72,10 @@ class Slice(NamedTuple):
 
 
 class SharedBuffers(FlatBuffers):
-    """Gradient buffers in shared memory. ``all_reduce`` leaves the sum of this rank's slice in ``sums``."""
+    """Parameters and gradient buffers in shared memory, divided into one slice per rank.
+
+    After ``all_reduce``, ``sums`` holds this rank's slice of the gradients, summed over all ranks.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         first = next(iter(params.values()))
@@ -137,10 +140,13 @@ class SharedBuffers(FlatBuffers):
         link.traffic.bytes_sent += link.world * self.sums[0].nbytes
 
     def whole(self, link: Link, parts: Mapping[str, Tensor]) -> Tensor | None:
-        """Concatenate the slices of all ranks into one flat tensor on rank 0. The other ranks return None.
+        """Gather every rank's slice of the gradients, or of an optimizer state, into one flat tensor on rank 0.
 
-        All ranks must call this. ``parts`` maps parameter names to values that first overwrite this rank's gradient
-        slices. Pass an empty dict to gather the gradients themselves.
+        All ranks must call this method. Ranks other than 0 return None.
+
+        Args:
+            parts: This rank's slices of the data to gather, by parameter name. They are passed through the gradient
+                buffer, which overwrites the gradients. If the dict is empty, the gradients are gathered.
         """
         for name, tensor in parts.items():
             self.slices[name].grad.copy_(tensor)
@@ -152,7 +158,7 @@ class SharedBuffers(FlatBuffers):
 
 
 class SharedStepAllReduce(GradientAllReduce):
-    """Gradient exchange that restricts the task's optimizer to this rank's slices.
+    """A gradient exchange in which each rank's optimizer updates only its own slice of the shared parameters.
 
     The optimizer keeps its parameter groups, learning rates and schedule.
     """
@@ -192,10 +198,13 @@ class SharedStepAllReduce(GradientAllReduce):
         return super().gradients(update)
 
     def check_task(self, method: str) -> None:
-        """Raise TaskError if the task's ``method`` has modified a shared parameter.
+        """Raise TaskError if the task has modified a parameter in shared memory.
 
         In-place writes through ``p.data`` bypass the version counter and are not detected. Assigning to ``p.data`` is
         detected at the next validation.
+
+        Args:
+            method: The name of the task method that just ran, for the error message.
         """
         kept = zip(self.replica.params.items(), self.versions, self.places, strict=True)
         for (name, p), version, place in kept:

@@ -261,7 +261,7 @@ class LocalSGD(Pattern):
 
     @property
     def inner(self) -> AllReduce:
-        """The ``within`` option, typed as ``AllReduce``, which is the only pattern that it accepts."""
+        """The ``AllReduce`` pattern that is used within an island. This is ``within`` with a narrower type."""
         assert isinstance(self.within, AllReduce)
         return self.within
 

@@ -180,10 +180,10 @@ class PeriodicAveraging(PeriodicExchange):
         return own | {STATE: self.delta.own_state()}
 
     def load(self, resume: Resume) -> None:
-        """Restore the outer momentum, the codec state and this island's inner optimizer state.
+        """Restore the outer momentum, the codec state and the local optimizer's state from a checkpoint.
 
-        If the checkpoint has no state for this island, the inner optimizer keeps the common state that the replica
-        loaded.
+        If the checkpoint has no optimizer state for this worker or its island, the local optimizer keeps the state that
+        all workers loaded with the model.
         """
         if (momentum := resume.parts[COMMON_PART]["exchange"].get(OUTER_MOMENTUM)) and self.outer.momentum:
             flats = [torch.zeros_like(flat) for flat in self.anchor.buffers]

@@ -88,7 +88,7 @@ def outermost(module: nn.Module) -> Sequence[nn.Module]:
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
-    """Filter out the blocks that share a parameter (such as a tied embedding) with the rest of the model."""
+    """Return the blocks that share no parameter (such as a tied embedding) with the rest of the model."""
     homes: dict[nn.Module, set[str]] = {}
     for name, block in blocks.items():
         for module in block.modules():

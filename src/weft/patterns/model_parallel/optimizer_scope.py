@@ -56,11 +56,13 @@ def differs(alone: Tensor, whole: Tensor) -> bool:
 
 
 def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[str | int, Tensor] | None:
-    """Run a few optimizer steps with random gradients, updating only copies of the parameters in ``names``.
+    """Test the task's optimizer on the parameters in ``names``, by running a few steps with random gradients.
+
+    The steps update copies of the parameters, so the model is unchanged.
 
     Returns:
         A dict that maps each parameter name to the parameter's change, and each parameter group's index to its numeric
-        hyperparameters. If the optimizer uses randomness, runs cannot be compared, and the result is None.
+        hyperparameters. The result is None if the optimizer uses random numbers, because such runs cannot be compared.
     """
     own = dict(model.named_parameters())
     copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}

@@ -102,7 +102,10 @@ SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in 
 
 
 def check_frozen(task: Task, model: nn.Module) -> None:
-    """Raise Incompatible if ``task.optimizer`` freezes parameters, because stages are planned before it runs."""
+    """Raise Incompatible if ``task.optimizer`` freezes a parameter.
+
+    A pipeline needs to know which parameters are trainable before it creates the optimizer.
+    """
     others = {id(p): nn.Parameter(p.detach()) for p in model.parameters() if p.is_floating_point()}
     with replaced_parameters(model, others):
         try:

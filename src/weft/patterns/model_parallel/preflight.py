@@ -41,7 +41,10 @@ from weft.task import Task
 def learn_before_step(
     pattern: SplitPattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
-    """Check whether the model supports deferred initialization, leaving the random generators unchanged."""
+    """Check whether the model can be built on the meta device and initialized later with identical values.
+
+    The result is returned as the ``sharding`` entry of a dict. The random generators are left unchanged.
+    """
     torch_state = torch.get_rng_state()
     with preserve_host_rng():
         seed_everything(key_int(config.seed, "init"))

@@ -12,7 +12,7 @@ from weft.patterns.facts import Facts
 
 
 def on_host(facts: Facts, workers: int) -> int:
-    """Return the number of workers on the host that runs the most, for a run with ``workers`` workers in total."""
+    """Return the largest number of workers on any one host, for a run with ``workers`` workers in total."""
     return min(workers, facts.per_host or workers)
 
 

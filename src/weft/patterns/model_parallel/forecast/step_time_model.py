@@ -90,7 +90,8 @@ def alternative(
 ) -> Alternative:
     """Predict the step time and memory of the layout ``other`` if it trained on the same global batch as ``split``.
 
-    If ``other`` has a single worker whose activations would not fit in memory, gradient accumulation is suggested.
+    If ``other`` has a single worker whose activations would not fit in memory, the result includes an ``accumulate``
+    option that makes them fit.
     """
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
     other = replace(other, facts=facts)

@@ -31,10 +31,10 @@ def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequen
 def input_gradient(
     made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor], weights: Sequence[nn.Parameter]
 ) -> tuple[list[Tensor], Callable[[], None]]:
-    """Return the gradients of a stage's inputs, and a function that computes the weight gradients later.
+    """Return the gradients of a stage's inputs, and a callback that computes the weight gradients later.
 
-    The arguments are as in ``full_backward``. The first stage has no inputs, so the function runs its entire backward
-    pass.
+    ``made``, ``grads`` and ``given`` are as in ``full_backward``. The first stage needs no input gradients, so its
+    entire backward pass is deferred to the callback.
     """
     if not given:
         return [], lambda: torch.autograd.backward(list(made), list(grads))

@@ -120,7 +120,7 @@ Memory = StorageWeakRef | None
 def version_of(tensor: Tensor) -> int:
     """Return the version counter of ``tensor``, which is used to detect in-place writes.
 
-    Inference tensors have no counter, so return 0 for them. The traced training step detects their writes instead.
+    Tensors created in inference mode have no version counter, so the result is always 0 for them.
     """
     return 0 if tensor.is_inference() else tensor._version
 
@@ -131,7 +131,10 @@ def storage_of(tensor: Tensor) -> Memory:
 
 
 def mark(made: Any, item: int) -> None:
-    """Tag each tensor in ``made`` with ``item``, the index of the model part that it belongs to. Skip parameters."""
+    """Record on each non-parameter tensor in ``made`` that it belongs to the model part with index ``item``.
+
+    The tracer uses this tag to detect a tensor that bypasses a block, as in a skip connection.
+    """
     for t in tensors_of(made):
         if not isinstance(t, nn.Parameter):
             setattr(t, MADE_AT, item)
@@ -235,8 +238,9 @@ def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[
 
 
 def default_item(staged: StagedModel, name: str) -> int:
-    """Choose the item that holds a parameter or buffer that the trace never used, since other batches may need it.
+    """Return the index of the model part that should hold a parameter or buffer that was not used during tracing.
 
-    This is the block that contains the tensor, or the first item if no block does.
+    Other batches may still need the tensor, so it is assigned to the block that contains it, or to the first part if it
+    is outside all blocks.
     """
     return next((k for k, block in enumerate(staged.names) if name.startswith(f"{block}.")), 0)

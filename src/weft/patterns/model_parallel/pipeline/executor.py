@@ -128,9 +128,10 @@ class PipelineExecutor:
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
-        """Call ``seed_item`` before each part of the model, so that all stages sample the same random numbers.
+        """Reseed the random generators with ``seed_item`` before each part of the model that runs in this context.
 
-        The generator states are restored on exit, so other code, such as the dataset, is not affected.
+        This makes random numbers independent of where the model is split. The generator states are restored on exit, so
+        other code, such as the dataset, is not affected.
         """
         self.staged.on_item = seed_item
         try:
@@ -260,9 +261,10 @@ class PipelineStep:
         return [local_tensor(t).detach() for t in tensors]
 
     def seed_item(self, item: int) -> None:
-        """Seed the random generators for ``item`` in the current micro-batch (and time chunk, if the item is chunked).
+        """Seed the random generators before the model part with index ``item`` runs.
 
-        This makes random numbers independent of the stage boundaries and the schedule.
+        The seed depends on the part, the micro-batch and, for parts that run in time chunks, the chunk. Random numbers
+        are therefore independent of the stage boundaries and the schedule.
         """
         chunks, items = self.work.program.chunks, self.work.num_items
         piece = self.piece if item in self.work.through_time else self.piece - self.piece % chunks

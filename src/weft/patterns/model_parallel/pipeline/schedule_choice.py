@@ -271,10 +271,13 @@ def pair_name(a: int, b: int) -> str:
 
 
 class ScheduleInputs:
-    """The costs, link speeds and limits from which schedules are ranked. It is hashable, so rankings can be cached.
+    """The costs, link speeds and limits that are needed to rank pipeline schedules.
 
-    If ``speed`` is given, it overrides the measured speed of every link. Blocks are profiled without tensor
-    parallelism, which is assumed to reduce each block's cost by the same factor as the entire step's.
+    Instances are hashable, so that rankings can be cached. Blocks are profiled without tensor parallelism. If the run
+    uses it, each block's cost is scaled by the factor that was measured for the entire step.
+
+    Args:
+        speed: A link speed to use for every link instead of the measured ones.
     """
 
     def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:
@@ -312,7 +315,7 @@ class ScheduleInputs:
         return [cost_of(item, state, self.computed, self.kept) for item, state in states]
 
     def costs_of(self, stages: Sequence[range]) -> list[list[Cost]]:
-        """Return the costs, indexed by time chunk and then by stage."""
+        """Return the cost of each stage in ``stages``, indexed as ``[chunk][stage]``."""
         return [by_stage(costs, stages) for costs in by_chunk(self.costs, self.pipeline.shares)]
 
     def links(self, workers: int) -> LinkSpeed | Mapping[Channel, LinkSpeed]:
@@ -324,7 +327,10 @@ class ScheduleInputs:
         return {way: speed for a, b, speed in ways for way in ((a, b), (b, a))}
 
     def cores_of(self, workers: int) -> float:
-        """Return the cores available to one pipeline, given that its replicas may share the same hosts."""
+        """Return the number of CPU cores available to a pipeline of ``workers`` workers.
+
+        Each worker is assumed to get an equal share of its host's cores.
+        """
         return self.cores * workers / (self.per_host or workers)
 
     def __hash__(self) -> int:

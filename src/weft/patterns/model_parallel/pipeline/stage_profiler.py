@@ -223,10 +223,10 @@ class TimedPass:
         self.given.clear()
 
     def _catch_up(self, waiting: Sequence[tuple[int, Callable[[], None]]]) -> None:
-        """Compute and time the weight gradients that were deferred in ``waiting``.
+        """Compute and time the deferred weight gradients in ``waiting``.
 
-        They run one block late, so that their inputs have left the CPU cache, as in a schedule with a split backward
-        pass.
+        The caller delays them by one block, so that their inputs are no longer in the CPU cache. This makes the timing
+        realistic for zero-bubble schedules, which also delay the weight gradients.
         """
         for k, later in waiting:
             begin = time.perf_counter()

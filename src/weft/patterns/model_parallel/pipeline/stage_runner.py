@@ -299,7 +299,10 @@ READS_VALUES = {
 
 
 def reads_too_early(staged: StagedModel, end: int, func: Any) -> str:
-    """Return the error message for code that reads tensor values before the stage that starts at item ``end``."""
+    """Return the error message for model code that reads tensor values, as with ``item()``, before the last block.
+
+    ``end`` is the index of the first item of a stage that would have to run this code on the meta device.
+    """
     return (
         f"{type(staged.task).__name__}'s code reads values that its model computed "
         f"({getattr(func, '__name__', func)}) before the end of block {staged.names[end - 1]!r}. Later pipeline "

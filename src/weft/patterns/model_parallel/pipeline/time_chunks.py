@@ -193,7 +193,7 @@ def input_and_state(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
 
 
 def chunk_lengths(length: int, chunks: int, staged: StagedModel) -> list[int]:
-    """Return the number of time steps in each chunk. The first chunks may have one more than the others."""
+    """Split ``length`` time steps into ``chunks`` nearly equal chunks, and return their lengths, longest first."""
     if length < chunks:
         raise TaskError(
             f"chunks={chunks} is more than the {length} time steps in the input of {type(staged.task).__name__}'s "
@@ -206,10 +206,10 @@ def chunk_lengths(length: int, chunks: int, staged: StagedModel) -> list[int]:
 
 
 def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks: int) -> PipelineFacts:
-    """Return ``facts`` with the indices of the recurrent blocks added.
+    """Find the model's recurrent blocks, and return a copy of ``facts`` that lists their indices.
 
-    If ``chunks`` is greater than 1, also check in a dry run that chunking preserves the result, and add the chunk
-    lengths.
+    If ``chunks`` is greater than 1, a dry run also checks that splitting the sequence into time chunks preserves the
+    result, and the chunk lengths are added to the copy.
     """
     staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
     try:

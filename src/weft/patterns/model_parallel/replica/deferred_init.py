@@ -27,7 +27,7 @@ class CannotDefer(Exception):
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """A recorded tensor's dtype and layout, and the index (``key``) of the storage that it views."""
+    """The dtype, shape and strides of a recorded meta tensor. ``key`` identifies its underlying storage."""
 
     key: int
     dtype: torch.dtype

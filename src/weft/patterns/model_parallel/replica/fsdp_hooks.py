@@ -54,12 +54,13 @@ class GatherLog:
         self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
 
     def watch(self, module: FSDPModule) -> None:
-        """Hook the module's gradient reduction to record which parameters have a gradient, before FSDP fills in zeros.
+        """Wrap FSDP's post-backward hook for ``module`` to record which parameters received a gradient.
 
-        The hook also marks the block as idle after the reduction. A reentrant checkpoint reruns the block's forward
-        pass during backward, and ``fully_shard`` prepares another backward pass only for an idle block. PyTorch resets
-        that state only after the entire backward pass, so a block that runs several times would keep only its last
-        gradient.
+        This has to happen before the reduction, where FSDP replaces missing gradients with zeros.
+
+        The wrapper also resets the block's FSDP state to idle, which reentrant activation checkpointing needs. FSDP
+        prepares another backward pass only for an idle block, but normally resets the state only after the entire
+        backward pass. A checkpointed block that runs several times would then keep only its last gradient.
         """
         state = module._get_fsdp_state()
         for group in state._fsdp_param_groups:
@@ -123,8 +124,8 @@ class GatherThroughScratch(AllGather):
 class ScatterThroughScratch(ReduceScatter):
     """A reduce-scatter whose input is stored in the scratch buffer.
 
-    ``fully_shard`` allocates the input and the output alternately. The output becomes the gradient, so it needs its own
-    memory.
+    FSDP calls ``allocate`` twice per reduce-scatter, first for the input and then for the output. The output becomes
+    the gradient, so it gets its own memory.
     """
 
     def __init__(self, scratch: ScratchBuffer) -> None:

@@ -24,9 +24,9 @@ from weft.patterns.training.parameter_replacement import keeping_attributes
 
 
 class ReplacedParameter(nn.Parameter):
-    """The class given to an original parameter once a shard has replaced it in the model.
+    """A stale parameter that sharding has replaced in the model, but that the training script may still reference.
 
-    Any use raises Incompatible, because changes to the stale parameter would silently have no effect on the model.
+    Using it raises Incompatible, because changes to it would otherwise silently have no effect on the model.
     """
 
     @classmethod

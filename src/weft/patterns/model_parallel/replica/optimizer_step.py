@@ -22,8 +22,9 @@ from weft.task import Task
 def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
     """Create the task's optimizer for the parameters that this worker holds.
 
-    The task may group parameters by name, order or shape, so it is given the full list, with placeholders for those of
-    other pipeline stages. Every worker thus gets the same groups. The placeholders are removed afterward.
+    The task may group parameters by name, order or shape, so it receives all of the model's parameters, with
+    placeholders for those that other pipeline workers hold. This gives every worker the same parameter groups. The
+    placeholders are then removed from the optimizer.
     """
     stand_ins = {
         id(p): nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape), p.requires_grad)  # uses no memory
@@ -41,7 +42,7 @@ def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
 
 
 class OptimizerShards:
-    """Selects the form in which the optimizer sees the sharded parameters.
+    """An adapter that gives the optimizer either the local shards of the parameters or their DTensors.
 
     An elementwise optimizer gets the local shards as plain tensors, which work with every kernel and avoid DTensor
     overhead. Any other optimizer gets the DTensors.
@@ -71,7 +72,10 @@ class OptimizerShards:
             p.grad = None
 
     def reading(self) -> AbstractContextManager[Any]:
-        """Return the context manager to step the optimizer in, so that calls such as ``item()`` see full tensors."""
+        """Return a context manager for the optimizer step, in which ``item()`` on a DTensor reads the full tensor.
+
+        The context manager does nothing if the optimizer works on plain tensors.
+        """
         return nullcontext() if self.are_plain else ReadFullValues()
 
 

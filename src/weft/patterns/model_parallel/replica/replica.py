@@ -136,10 +136,7 @@ class SplitReplica(Replica):
     # Gradients
 
     def gradients(self) -> Update:
-        """Compute this step's gradients.
-
-        Communication within the forward and backward passes is not reported as compute time.
-        """
+        """Compute this step's gradients, and subtract the time spent communicating from the reported compute time."""
         before, waited = self._seconds_in_links(), self.pipeline.waited_s if self.pipeline else 0.0
         self.stepped_parts.clear_gradients()
         self.gather_log.begin()

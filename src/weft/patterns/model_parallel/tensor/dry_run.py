@@ -151,7 +151,10 @@ class TensorParallelTrial:
             self.task.evaluate(self.model, held_out)
 
     def incomplete_gradients(self) -> list[str]:
-        """Return the names of the unsharded parameters whose gradients are DTensors."""
+        """Return the names of the parameters that are plain tensors but received DTensor gradients.
+
+        Such gradients may need to be combined across workers after the backward pass.
+        """
         params = self.model.named_parameters()
         return [n for n, p in params if isinstance(p.grad, DTensor) and not isinstance(p, DTensor)]
 

@@ -26,9 +26,10 @@ HANDLERS: dict[Any, Any] = DTensor._op_dispatcher._custom_op_handlers
 
 
 def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run attention (forward or backward) locally on shards of the batch (dim 0) or the heads (dim 1).
+    """Run an attention forward or backward operation on this worker's local shards.
 
-    A mask may be broadcast along either dimension.
+    The inputs may be sharded along the batch (dim 0) or the heads (dim 1). An input that is broadcast along that
+    dimension, such as a mask, is not sharded.
     """
     parts = [t for t in (*args, *kwargs.values()) if isinstance(t, DTensor)]
     mesh, cuttable = parts[0].device_mesh, (Shard(0), Shard(1))
@@ -131,7 +132,10 @@ def _as_torch(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 
 
 def _cumulative(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run a cumulative operation with a non-negative ``dim``, because DTensor mishandles a sharded negative ``dim``."""
+    """Run a cumulative operation such as ``cumsum`` after converting ``dim`` to a non-negative index.
+
+    DTensor gives wrong results if a negative ``dim`` refers to a sharded dimension.
+    """
     given, dim, *rest = args
     return _as_torch(op, (given, dim % max(1, given.dim()), *rest), kwargs)
 
@@ -173,7 +177,8 @@ for _op in (aten.any.default, aten.any.dim, aten.any.dims):
 def _filled(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Fill a DTensor with a scalar.
 
-    If it holds partial sums, one worker writes the value and the others write zeros.
+    If the DTensor holds partial sums, one worker writes the value and the others write zeros, so that the sum equals
+    the value.
     """
     into, value = args
     others = any(
@@ -203,9 +208,10 @@ for _op in (aten.convolution.default, aten.convolution_backward.default):
 
 
 def _gather(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run ``gather``, falling back to full tensors if the index and the input differ in size outside ``dim``.
+    """Run ``torch.gather`` on DTensors, using the full tensors when the sharded result could be wrong.
 
-    If such a dimension is sharded, PyTorch would wrongly take the first elements of each shard.
+    This is the case if the index and the input differ in size along a dimension other than ``dim``. If that dimension
+    is sharded, PyTorch reads the first elements of each shard instead of those of the full tensor.
     """
     given, dim, index, *_ = args
     fewer = any(k != dim % given.dim() and index.shape[k] != given.shape[k] for k in range(given.dim()))

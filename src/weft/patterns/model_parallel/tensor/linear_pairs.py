@@ -75,7 +75,10 @@ def is_conv1d(module: nn.Module) -> bool:
 
 
 def with_adapters(calls: Sequence[Call]) -> list[Call]:
-    """Merge the calls of each low-rank adapter (LoRA) into the call of the frozen layer that it adapts."""
+    """Return ``calls`` without the calls of LoRA adapter layers.
+
+    The names of each adapter's two layers are stored in the ``adapter`` field of the frozen base layer's call instead.
+    """
     found: list[Call] = []
     for call in calls:
         found.append(call)

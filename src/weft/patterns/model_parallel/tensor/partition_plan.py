@@ -175,10 +175,10 @@ class PairTrials:
         return not why
 
     def _why_not(self, pair: Pair) -> str:
-        """Dry-run the model with only ``pair`` split, and return the reason to leave the pair unsplit, if any.
+        """Test ``pair`` in a dry run, and return the reason to leave it unsplit, or an empty string if it can be split.
 
-        An empty string means that the split works. Raise ``CannotSplitPair`` if the layer sizes do not divide evenly,
-        or if PyTorch fails to run the split model.
+        Raise ``CannotSplitPair`` if the layer sizes are not divisible by the tensor-parallel degree, or if PyTorch
+        fails to run the split model.
         """
         for name, style in pair.styles.items():
             if why := indivisible(self.modules[name], style, self.degree):

@@ -84,7 +84,7 @@ def in_flight(program: Program) -> tuple[int, ...]:
 
 
 class _Run:
-    """Steps through a program without timing. Each rank advances for as long as its inputs are available."""
+    """An untimed execution of a pipeline program, in which each rank advances until it has to wait for an input."""
 
     def __init__(self, program: Program) -> None:
         self.program = program

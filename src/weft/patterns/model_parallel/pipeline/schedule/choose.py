@@ -183,7 +183,7 @@ class _Cuts:
         return self._known[key]
 
     def costs(self, cut: Partition) -> list[list[Cost]]:
-        """Return the costs, indexed by time chunk and then by stage."""
+        """Return the cost of each stage of the partition ``cut``, indexed as ``[chunk][stage]``."""
         return [by_stage(blocks, cut.stages) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:

@@ -193,11 +193,15 @@ class _Table:
 
 
 def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) -> Cuts | None:
-    """Return the stage boundaries with the lowest total price, or None if no partition is allowed.
+    """Find the stage boundaries that minimize a cost function, using dynamic programming.
 
-    ``price(stage, begin, end)`` rates a stage that holds blocks ``begin:end`` and returns two numbers. The first is
-    summed over the stages and minimized. The maximum of the second breaks ties. ``price`` returns None to forbid a
-    stage, which also forbids all longer stages with the same ``end``.
+    Args:
+        price: The cost function. ``price(stage, begin, end)`` returns two costs for a stage that holds blocks
+            ``begin:end``. The search minimizes the sum of the first cost over all stages, and breaks ties by the
+            maximum of the second. A result of None forbids that stage and all longer ones with the same ``end``.
+
+    Returns:
+        The stage boundaries, or None if every partition contains a forbidden stage.
     """
     best: list[tuple[Price, Cuts] | None] = [((0.0, 0.0), (0,))] + [None] * table.num_blocks  # by end
     for stage in range(len(table.ranks)):
@@ -254,7 +258,7 @@ def _within_memory(table: _Table) -> Cuts:
 
 
 def _bounds(table: _Table) -> list[float]:
-    """Return the upper bounds to try for the slowest stage, in seconds."""
+    """Return the candidate time limits for the slowest stage, in seconds. The search runs once for each limit."""
     evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
     assert evenest is not None
     return [table.slowest_stage(evenest) * times * TOLERANCE for times in SLOWEST]
@@ -269,10 +273,14 @@ def _looped(table: _Table) -> Cuts:
 
 
 def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
-    """Divide the blocks into rounds of one stage per rank, and return the time of each round's slowest stage.
+    """Find the best division of the blocks for a looped placement, and return the slowest stage time of each round.
 
-    The division minimizes the sum of these times, with no stage slower than ``bound``. ``rounds[begin][end]`` is the
-    lowest such time for a round that covers blocks ``begin:end``.
+    A round is a group of consecutive stages, one on each rank. The search minimizes the sum of the returned times.
+
+    Args:
+        rounds: ``rounds[begin][end]`` is the lowest possible time of the slowest stage in a round that covers blocks
+            ``begin:end``.
+        bound: The time limit for any stage.
     """
     impossible: tuple[float, tuple[float, ...]] = (math.inf, ())
     best = [(0.0, ()), *[impossible] * table.num_blocks]  # by end
@@ -287,9 +295,10 @@ def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float)
 
 
 def _slowest_of_round(table: _Table, begin: int) -> list[float]:
-    """For each ``end``, split blocks ``begin:end`` evenly into one stage per rank, and return the slowest stage's time.
+    """Compute how well the blocks from ``begin`` onward can be balanced over one stage per rank.
 
-    The result is indexed by ``end``, and is infinite where there are fewer blocks than ranks.
+    Entry ``end`` of the result is the time of the slowest stage in the best split of blocks ``begin:end``. It is
+    infinite if that range has fewer blocks than there are ranks.
     """
     best = [math.inf] * (table.num_blocks + 1)
     best[begin] = 0.0
@@ -327,14 +336,15 @@ def _v(table: _Table) -> Cuts:
 
 
 def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Sides], Price]) -> Cuts:
-    """Return the stage boundaries with the lowest ``price`` for a V placement. Prices compare as in ``_best_cuts``.
+    """Find the stage boundaries that minimize the cost function ``price`` for a V placement.
 
-    The search works inward: each rank takes one stage from each end of the remaining blocks. The caller must ensure
-    that the limits can be met.
+    In a V placement, each rank holds one early and one late stage. The search therefore works inward, giving each rank
+    one stage from each end of the remaining blocks. The caller must ensure that the limits can be met.
 
     Args:
         rank_s: The time limit for a rank's two stages together.
         stage_s: The time limit for a single stage.
+        price: A function that returns two costs for a rank's pair of stages, as in ``_best_cuts``.
     """
     rank_s, stage_s = rank_s * TOLERANCE, stage_s * TOLERANCE
     found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {

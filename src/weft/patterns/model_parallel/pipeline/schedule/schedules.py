@@ -125,7 +125,7 @@ Order = Callable[[int, int, int, int], Iterator[Action]]  # (rank, ranks, stages
 
 
 def gpipe(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run all forward passes, then all backward passes.
+    """Generate a rank's actions for GPipe: all forward passes, then all backward passes.
 
     The backward passes use PyTorch's order. The paper reverses them, which takes the same time.
     """
@@ -135,14 +135,20 @@ def gpipe(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[A
 
 
 def one_f_one_b(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Warm up with one forward pass for each downstream rank, then alternate forward and backward passes."""
+    """Generate a rank's actions for 1F1B, which alternates forward and backward passes.
+
+    The rank first warms up with one forward pass for each downstream rank.
+    """
     forwards = [Action(rank, "F", m) for m in range(microbatches)]
     backwards = [Action(rank, "B", m) for m in range(microbatches)]
     return _alternate(forwards, backwards, warm_up=ranks - 1 - rank)
 
 
 def looped_bfs(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run breadth-first: each stage processes all micro-batches in a row, which gives messages time to arrive."""
+    """Generate a rank's actions for the looped breadth-first schedule.
+
+    Each stage processes all micro-batches in a row, which gives messages time to arrive.
+    """
     forwards = [Action(stage, "F", m) for stage in _looped(rank, ranks, per_rank) for m in range(microbatches)]
     yield from forwards
     for stage, _, m in reversed(forwards):
@@ -150,7 +156,10 @@ def looped_bfs(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
 
 
 def interleaved_1f1b(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run depth-first: each round of micro-batches passes through all of a rank's stages before the next round."""
+    """Generate a rank's actions for interleaved 1F1B.
+
+    Micro-batches run in groups, and each group passes through all of the rank's stages before the next one starts.
+    """
     round_size = _round_size(ranks, microbatches)
     forwards = _by_rounds("F", _looped(rank, ranks, per_rank), microbatches, round_size)
     backwards = _by_rounds("B", _looped(rank, ranks, per_rank)[::-1], microbatches, round_size)
@@ -158,9 +167,10 @@ def interleaved_1f1b(rank: int, ranks: int, per_rank: int, microbatches: int) ->
 
 
 def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Interleave like ``interleaved_1f1b``, but split the backward pass and shorten the warm-up.
+    """Generate a rank's actions for the interleaved zero-bubble schedule.
 
-    The previous rank waits only for the input gradients, so the weight gradients are delayed by ``rank`` micro-batches.
+    This is ``interleaved_1f1b`` with a shorter warm-up, and with input and weight gradients computed separately. The
+    previous rank waits only for the input gradients, so the weight gradients are delayed by ``rank`` micro-batches.
     Later ranks compute them at the end of the step, when they would otherwise be idle.
     """
     round_size = _round_size(ranks, microbatches)
@@ -177,7 +187,7 @@ def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> I
 
 
 def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run the zero-bubble V schedule, in which rank 0 holds both the first and the last stage.
+    """Generate a rank's actions for the zero-bubble V schedule, in which rank 0 holds the first and last stages.
 
     The schedule needs at least ``2 * ranks - 1`` micro-batches.
     """
@@ -216,7 +226,7 @@ def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Act
 
 
 def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run the DualPipeV schedule, in which each rank holds one early and one late stage.
+    """Generate a rank's actions for DualPipeV, in which each rank holds one early and one late stage.
 
     In the main phase, a forward pass of one stage is paired with a backward pass of the other to hide communication.
     The schedule needs at least ``2 * ranks`` micro-batches. The numbered steps follow github.com/deepseek-ai/DualPipe.
@@ -256,7 +266,7 @@ def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
 
 
 class _Row:
-    """A builder for one rank's actions. Each method appends an action for the stage's next micro-batch."""
+    """A builder for the ordered list of one rank's actions, which tracks the next micro-batch of each stage."""
 
     def __init__(self) -> None:
         self.actions: list[Action] = []

@@ -130,9 +130,9 @@ def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()
 class _Simulator:
     """The event loop that simulates one pipeline step.
 
-    It keeps two clocks. ``now`` is the wall-clock time. ``worked`` is the CPU time that a continuously busy rank would
-    have received, and advances more slowly while ranks share cores. Jobs are queued by their end on the ``worked``
-    clock, which does not change when other ranks start or stop.
+    Ranks slow down when they have to share cores, so the simulator keeps two clocks. ``now`` is the wall-clock time,
+    and ``worked`` is the CPU time that an always-busy rank would have received so far. Running jobs are ordered by
+    their end time on the ``worked`` clock, because that time stays fixed when other ranks start or stop.
     """
 
     def __init__(
