@@ -27,16 +27,16 @@ NUM_COLUMNS = 6
 
 
 def tail_numel(world: int, num_params: int) -> int:
-    """Return the number of float64 values that are all-reduced along with the gradients.
+    """Return the number of float64 bookkeeping values that are all-reduced along with the gradients.
 
-    There are ``NUM_COLUMNS`` values for each rank, and for each parameter a count of the ranks that have a gradient for
-    it.
+    Each rank contributes ``NUM_COLUMNS`` values, such as its loss. There is also one value per parameter, which counts
+    the ranks that have a gradient for it.
     """
     return world * NUM_COLUMNS + num_params
 
 
 def round_header_numel(world: int) -> int:
-    """Return the number of float64 values sent with the deltas in an averaging round.
+    """Return the number of float64 bookkeeping values that accompany the parameter deltas when workers average.
 
     Each rank sends its weight, a stop flag and its number of newly written buffers.
     """
@@ -198,7 +198,10 @@ class Recovery(Aspect[P_co]):
     """Describes when a pattern can checkpoint, what extra state it saves, and which faults it tolerates."""
 
     def sync_period(self, facts: Facts, config: Config) -> int:
-        """Return the number of steps between synchronizations, when a checkpoint needs no extra communication."""
+        """Return how often the workers synchronize, in steps.
+
+        A checkpoint that is saved at one of these steps needs no extra communication.
+        """
         return 1
 
     def pause_period(self, facts: Facts, config: Config) -> int:
@@ -209,11 +212,14 @@ class Recovery(Aspect[P_co]):
         return 1
 
     def writer_for(self, rank: int) -> int:
-        """Return the rank whose part of a checkpoint holds the local state of ``rank``."""
+        """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""
         return 0
 
     def extra_state(self, workers: int) -> list[ExtraState]:
-        """List the saved state that another pattern, or another number of workers, cannot use as it is."""
+        """Describe the pattern-specific state in a checkpoint.
+
+        This state may not load unchanged when the run is resumed with a different pattern or number of workers.
+        """
         return []
 
     @property
@@ -222,11 +228,11 @@ class Recovery(Aspect[P_co]):
         return ""
 
     def elastic_options(self, workers: int) -> dict[str, Any]:
-        """Return the options that a run needs in order to grow to ``workers`` workers."""
+        """Return the pattern options to use for an elastic run that may grow to ``workers`` workers."""
         return {}
 
     def byzantine_tolerance(self, config: Config) -> int | None:
-        """Return the number of Byzantine workers or clients that ``combine`` tolerates, or None if it is unknown."""
+        """Return how many Byzantine workers or clients the aggregation rule tolerates, or None if that is unknown."""
         return None
 
 
@@ -259,7 +265,7 @@ class OptionResolver(Aspect[P_co]):
 
     @property
     def needs_momentum(self) -> bool:
-        """Whether the pattern would apply the optimizer's momentum before it compresses or aggregates."""
+        """Whether workers need to apply the optimizer's momentum themselves, before compression or aggregation."""
         return False
 
     @property
@@ -271,26 +277,26 @@ class Placement(Aspect[P_co]):
     """Chooses the pipeline schedule and stage boundaries. The choice is made once and stored with the run."""
 
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
-        """Return the pairs of workers whose link speed affects the choice, by channel name."""
+        """Return the pairs of workers whose link speed must be measured to choose the pipeline, by channel name."""
         return {}
 
     def key(self, facts: Facts, workers: int) -> str:
-        """Return a string that identifies the inputs to the choice, or "" if there is nothing to choose.
+        """Return a cache key for the pipeline choice, or "" if the pattern has no pipeline to configure.
 
-        A resumed run reuses the stored choice if its key is unchanged.
+        A resumed run reuses its stored schedule and stage boundaries if the key is unchanged.
         """
         return ""
 
     def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
-        """Return ``facts`` with the pipeline choice filled in.
+        """Choose the pipeline schedule and stage boundaries, and return ``facts`` with that choice added.
 
-        Use the earlier choice ``kept`` if it is given, and otherwise the candidate that is predicted to be fastest.
+        If ``kept`` holds an earlier choice, reuse it. Otherwise pick the candidate that is predicted to be fastest.
         """
         return facts
 
     @property
     def trial_mode(self) -> Trials:
-        """Whether the candidates are timed before the run."""
+        """When to benchmark the candidate pipelines before training: "auto", "always" or "never"."""
         return "never"
 
     def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:

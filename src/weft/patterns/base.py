@@ -129,7 +129,10 @@ class Pattern(ABC):
         """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        """Return the reason why the first ``steps`` updates may differ from a single process, or "" if they match."""
+        """Explain why the first ``steps`` updates may differ from those of single-process training.
+
+        Return "" if they are guaranteed to match.
+        """
         return f"{self.name} does not guarantee the same updates as a single process"
 
     def notes(self, facts: Facts, config: Config) -> list[str]:

@@ -20,10 +20,10 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
-    """Return a copy of the checkpoint ``parts`` without the given ``kinds`` of pattern-specific state.
+    """Return a copy of a checkpoint without the given ``kinds`` of pattern-specific state.
 
-    Per-worker optimizer states are averaged into one, and momentum that was applied before compression is moved back
-    into the optimizer state. All other kinds are discarded.
+    Two kinds are converted instead of discarded. Per-worker optimizer states are averaged into one, and momentum
+    buffers that workers kept outside the optimizer are moved back into its state.
     """
     result = {name: dict(part) for name, part in parts.items()}
     first = result[COMMON_PART]

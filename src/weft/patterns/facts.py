@@ -44,7 +44,10 @@ class Casting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """A tensor-parallel plan, as found by a dry run (see model_parallel/tensor/partition_plan.py)."""
+    """How a model is sharded for tensor parallelism, as found by a dry run.
+
+    See model_parallel/tensor/partition_plan.py.
+    """
 
     styles: dict[str, str]  # by module: column, row, embedding, head
     parameters: list[str]  # the sharded parameters
@@ -188,7 +191,7 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """What the preflight learned about a task and its environment before any worker started."""
+    """The results of the preflight, which inspects a task and its environment before any worker starts."""
 
     params: list[ParamFact]
     buffers: list[BufferFact]

@@ -17,7 +17,10 @@ Matrix = np.ndarray[tuple[int, int], np.dtype[np.float64]]
 
 
 class Partners(NamedTuple):
-    """The weights of one round's undirected edges. Each peer gives the remaining weight to its own model."""
+    """The undirected edges of one mixing round, with their weights.
+
+    A peer's weight for its own model is 1 minus the sum of its edge weights.
+    """
 
     weights: dict[tuple[int, int], float]
 
@@ -52,8 +55,8 @@ def base_rounds(n: int, most: int) -> list[Partners]:
 def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
     """Return rounds that average within groups and then across groups, like a butterfly network.
 
-    ``most`` is the maximum number of partners per round. No prime factor of the number of peers may exceed ``most +
-    1``.
+    Each peer has at most ``most`` partners per round, so no prime factor of the number of peers may be larger than
+    ``most + 1``.
     """
     result: list[Partners] = []
     stride = 1
@@ -69,7 +72,10 @@ def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
 
 
 def _group_sizes(n: int, most: int) -> list[int]:
-    """Write ``n`` as a product of few factors, each no larger than ``most``. Its prime factors must be that small."""
+    """Split ``n`` into a small number of factors that are each at most ``most``.
+
+    No prime factor of ``n`` may exceed ``most``.
+    """
     sizes: list[int] = []
     for factor in sorted(_factors(n), reverse=True):
         k = next((k for k, size in enumerate(sizes) if size * factor <= most), None)

@@ -48,7 +48,14 @@ class CompressedMixing:
         self.heard = {k: flat.clone() for k, flat in self.told.items()}  # the weighted mean of the estimates
 
     def mix(self, number: int, beside: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """Run mixing round ``number``. The tensors in ``beside`` are mixed without compression."""
+        """Exchange compressed model differences with the neighbors, and move this peer's model toward theirs.
+
+        Args:
+            number: The index of the mixing round.
+            beside: Additional tensors to mix without compression.
+            takes: The mixing weight of each sender, by rank.
+            gives: The ranks that this peer sends to.
+        """
         keys = Keys(self.seed, number, self.link.rank)
         for k, codec in self.codecs.items():
             model, told, heard = self.flat.buffers[k], self.told[k], self.heard[k]

@@ -144,7 +144,7 @@ class Graph:
 
     @cached_property
     def rounds_to_spread(self) -> int:
-        """The worst-case number of rounds that information from one peer needs to reach all other peers."""
+        """The worst-case number of rounds that it takes for information from one peer to reach all the others."""
         sends = [(w != 0).astype(np.float32) for w in self.rounds]
         most = 0
         for begin in range(len(sends)):
@@ -314,7 +314,10 @@ def _distances(n: int) -> list[int]:
 
 
 def _forward(n: int, distances: Sequence[int]) -> Matrix:
-    """Return the matrix in which each peer splits its weight evenly between itself and the peers at ``distances``."""
+    """Return the mixing matrix of a directed graph in which peer i sends to peer (i + d) % n for each distance d.
+
+    All edges, and each peer's own model, have the same weight.
+    """
     result = np.zeros((n, n))
     for i in range(n):
         for distance in (0, *distances):

@@ -209,7 +209,10 @@ def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
 
 
 def partition_priority(members: Collection[int]) -> tuple[int, int]:
-    """Return a sort key that prefers the larger side of a partition, and then the side with the lowest rank."""
+    """Return a sort key that decides which side of a network partition takes priority.
+
+    The side with more peers has the greater key. Ties go to the side that contains the lowest rank.
+    """
     return len(members), -min(members, default=0)
 
 

@@ -245,9 +245,10 @@ class Mixing(PeriodicExchange):
         self.stops[due] = 0.0
 
     def _simulate(self, number: int) -> None:
-        """Advance the simulated clock to the arrival of this round's last message, and pass on stop requests.
+        """Advance the simulated clock to the time at which the last message of round ``number`` arrives.
 
-        This uses every edge of the round, including those whose messages are simulated as lost.
+        Neighbors also exchange their stop flags here. All edges of the round are used, even those with simulated
+        message loss.
         """
         rank, replica = self.link.rank, self.replica
         own = torch.cat([self.stops, self.stops.new_tensor([replica.clock_s])])
@@ -263,7 +264,10 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def flush(self) -> None:
-        """Replace the model with the mean of all peers, and keep the local values to continue training from."""
+        """Load the mean of all peers' models for evaluation or checkpointing.
+
+        This peer's own values are kept in ``replica.own``, so that training can continue from them.
+        """
         replica = self.replica
         if self.link.world == 1 or replica.own is not None:
             return
@@ -351,9 +355,10 @@ class Mixing(PeriodicExchange):
         return digest
 
     def _fill(self) -> None:
-        """Copy the model to the communication buffers, and raise TaskError if it has non-finite parameters.
+        """Copy the model to the communication buffers.
 
-        With push-sum, the buffers get the previous model times the push-sum weight, plus the local update since then.
+        With push-sum, the buffers instead receive the previous round's model times the push-sum weight, plus the local
+        update since that round. Raise TaskError if a parameter is not finite, unless robust mixing is in use.
         """
         torch._foreach_copy_(list(self.flat.views.values()), list(self.replica.mixed().values()))
         if (

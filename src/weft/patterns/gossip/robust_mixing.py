@@ -52,9 +52,10 @@ class RobustMixing:
         return self.combine(torch.stack(list(models.values())), known)
 
     def _clipped(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
-        """Mix with each neighbor's difference clipped to ``radius`` times the median distance.
+        """Move this peer's model toward its neighbors' models, limiting the influence of distant ones.
 
-        See He et al. 2022, arXiv 2202.01545.
+        The difference to each neighbor is clipped to a norm of ``combine.radius`` times the median norm of these
+        differences. See He et al. 2022, arXiv 2202.01545.
         """
         ways = {rank: model - own for rank, model in models.items() if rank != self.link.rank}
         if not ways:

@@ -38,9 +38,10 @@ class SimulatedNetwork:
         return -self.delay_s * math.log1p(-self._uniform("delay", number, sender, receiver))
 
     def neighbors(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
-        """Return the mixing weights by sender, and the receivers, of ``peer`` in a round, leaving out failed edges.
+        """Return the neighbors that ``peer`` can reach in round ``number``, after simulated message loss.
 
-        The weight of a lost message goes to its sender's own model, which preserves the sum over all peers.
+        The result holds the mixing weight of each sender by rank, and the ranks that ``peer`` sends to. The weight of a
+        lost message is added to its sender's own weight, which preserves the sum of all models.
         """
         takes = {k: weight for k, weight in graph.takes(peer, number).items() if not self.loses(k, peer, number)}
         gives = []

@@ -63,7 +63,10 @@ class ShardCompressor:
         return Keys(self.seed, batch, share)
 
     def at(self, batch: int) -> int:
-        """Advance the codecs' warmup to ``batch``, and return the compressed size in bytes."""
+        """Return the compressed size of the shard at global batch ``batch``, in bytes.
+
+        The size can change during the codecs' warmup, so this also sets their warmup progress to that batch.
+        """
         done = min(1.0, batch / self.warmup) if self.warmup else 1.0
         total = 0
         for run in self.runs:

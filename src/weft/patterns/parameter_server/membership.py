@@ -1,16 +1,15 @@
-"""Views, which assign shards to servers, and the pure logic that computes the next view after a failure.
+"""The assignment of shards to servers (a "view"), and the logic that computes a new one after a failure.
 
 A view names the coordinator and, for each shard, a chain of replicas (van Renesse and Schneider, OSDI'04). The head of
 a chain accepts pushes and answers reads. Only the coordinator closes batches. Views are numbered by epochs. A new epoch
 needs the votes of a majority of the run's original processes, including the workers, and each voter promises to ignore
-earlier epochs. No replica applies an update until all replicas of all shards have it. This guarantees that:
+earlier epochs. No replica applies an update until all replicas of all shards have it.
 
-- Every surviving replica has every update that was applied anywhere, so the next epoch can apply it everywhere
-  (``decide``).
-- Processes that missed a view cannot form a later one. A view only becomes active once a majority has it, and no
-  process votes for a candidate whose view is older than its own.
-- An excluded, partitioned or frozen server cannot apply further updates, because every chain has a member that has
-  promised to ignore it.
+This has three consequences. First, every surviving replica has every update that was applied anywhere, so the next
+epoch can apply it everywhere (see ``decide``). Second, processes that missed a view cannot form a later one, because a
+view only becomes active once a majority has it, and no process votes for a candidate whose view is older than its own.
+Third, an excluded, partitioned or frozen server cannot apply further updates, because every chain has a member that has
+promised to ignore it.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 def first_view(members: Sequence[int], replicas: int) -> View:
-    """Return the initial view, in which each server serves one shard and the next servers in order replicate it."""
+    """Return the initial view, in which server i serves shard i and the next ``replicas - 1`` servers hold copies."""
     n = len(members)
     chains = [[members[(shard + k) % n] for k in range(replicas)] for shard in range(n)]
     return View(0, members[0], chains, [[0] * replicas for _ in chains])
@@ -278,7 +277,7 @@ class Voter:
 
     @property
     def is_free(self) -> bool:
-        """Whether the current view is still valid for this process, which holds until it votes for a later epoch."""
+        """Whether this process may still act in its current view, meaning that it has not voted for a later epoch."""
         return self.promised == self.view.epoch
 
     def grants(self, epoch: int, candidate: int, view: View, is_there: Callable[[int], bool]) -> bool:

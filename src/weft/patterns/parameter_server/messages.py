@@ -41,7 +41,7 @@ class Join(Message, frozen=True):
 
 
 class Welcome(Message, frozen=True):
-    """The reply to Join. The payload is the coordinator's frozen parameters and constant buffers, concatenated."""
+    """The coordinator's reply to ``Join``. The payload holds the model's frozen parameters and constant buffers."""
 
     view: View
 
@@ -236,7 +236,10 @@ class Apply(Message, frozen=True):
 
 
 class Scored(Message, frozen=True):
-    """The latest validation scores, which each server needs for its scheduler and to take over as coordinator."""
+    """A broadcast of the latest validation scores to the other servers.
+
+    A server needs them to step a metric-based scheduler, and in case it later becomes the coordinator.
+    """
 
     epoch: int
     scores: Scores
@@ -269,7 +272,10 @@ class Leave(Message, frozen=True):
 
 
 class Busy(Message, frozen=True):
-    """A notice that the coordinator starts or ends an evaluation or checkpoint, during which it sends no heartbeats."""
+    """A notice that the coordinator is starting or finishing an evaluation or checkpoint.
+
+    The coordinator sends no heartbeats while it is busy.
+    """
 
     epoch: int
     busy: bool

@@ -189,7 +189,7 @@ class ParameterServer(ParameterServerOptions):
         return not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
-        """Return the bytes of the parameters that a worker uses directly from a server's memory.
+        """Return the size in bytes of the parameters that a worker reads from shared memory without copying them.
 
         Parameters that are split across servers do not count, because the worker assembles them in its own memory.
         """

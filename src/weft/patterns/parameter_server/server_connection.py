@@ -248,7 +248,11 @@ class ServerConnection:
     # -- requests
 
     def join(self, model: list[tuple[str, list[int], str]], nbytes: int) -> np.ndarray[Any, Any]:
-        """Join the run, and return the frozen parameters and constant buffers, which take ``nbytes`` bytes."""
+        """Join the run, and return the raw bytes of the model's frozen parameters and constant buffers.
+
+        ``model`` describes this worker's tensors for the coordinator to verify, and ``nbytes`` is the expected size of
+        the result.
+        """
         self.welcome, self.welcome_bytes = np.empty(0, np.uint8), nbytes
         if not self.votes and not self.view.servers & set(self.endpoint.peers):
             raise RunEnded  # the run ended while this worker was starting
@@ -354,7 +358,7 @@ class ServerConnection:
 
 
 class Part(NamedTuple):
-    """A finished part of an evaluation, with its metric sums."""
+    """A worker's metric sums for one part of the validation set. ``number`` identifies the evaluation."""
 
     number: int
     part: int

@@ -51,9 +51,10 @@ def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
 
 @dataclass
 class Pushed:
-    """The gradients of one local batch for one shard, computed at ``version``.
+    """The gradients that a worker sent for one shard and one local batch.
 
-    ``absent`` holds the indices of the pieces without a gradient.
+    ``version`` is the parameter version that they were computed with. ``absent`` holds the indices of the parameter
+    slices that have no gradient.
     """
 
     memory: Bytes
@@ -147,7 +148,7 @@ class ShardCopy:
 
     @torch.no_grad()
     def _take_pieces(self, built: FullModel) -> None:
-        """Copy this shard's pieces from the full model, and restrict the optimizer and its state to them."""
+        """Copy this shard's parameter slices from the full model, and restrict the optimizer and its state to them."""
         shapes = {n: p.shape for n, p in built.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
         for piece, values in zip(self.flat.pieces, self.values, strict=True):
@@ -224,9 +225,9 @@ class ShardCopy:
             self.buffers.leave(self.versions.pop(version))
 
     def _copy_on_write(self) -> None:
-        """Copy the parameters to a new buffer before an optimizer step, if the current version must stay intact.
+        """Move the parameters to a new buffer before an optimizer step if their old values are still needed.
 
-        That is the case while a worker is reading them, and with delay compensation or extrapolation.
+        The old values are needed while a worker is reading them, and for delay compensation or extrapolation.
         """
         looks_back = self.pattern.predicts or self.pattern.correction == "dc"
         if self.pattern.predicts:
@@ -264,7 +265,10 @@ class ShardCopy:
         self.summed = self._summed(pushed, factor)
 
     def _summed(self, pushed: Sequence[Pushed], factor: float) -> list[Tensor]:
-        """Return the aggregated dense gradient of each piece. A single push that needs no changes is used in place."""
+        """Return the aggregated dense gradient of each parameter slice.
+
+        If there is only one gradient and it needs no scaling or correction, it may be returned without a copy.
+        """
         dc, alone = self.pattern.correction == "dc", not self.pattern.waits
         scales = [self._scale(each) for each in pushed]
         late = [dc and each.version < self.version for each in pushed]
@@ -390,7 +394,10 @@ class ShardCopy:
 def merge_shard_states(
     built: FullModel, parts: Sequence[Mapping[str, Any]], flats: Sequence[ShardLayout]
 ) -> dict[str, Any]:
-    """Merge the states of all shards, given in order as ``parts``, into the state of a single process."""
+    """Merge the shard states in ``parts`` into the state dicts of the full model, optimizer and scheduler.
+
+    ``parts`` must be in shard order. The values are also copied into ``built.model``.
+    """
     with torch.no_grad():
         buffers = dict(built.model.named_buffers())
         for part, flat in zip(parts, flats, strict=True):
@@ -418,10 +425,11 @@ def merge_shard_states(
 
 @torch.no_grad()
 def predicted(now: Tensor, before: Tensor, earlier: Tensor, ahead: float) -> Tensor:
-    """Extrapolate ``ahead`` updates along the parabola through the last three versions (Newton's backward differences).
+    """Predict the parameter values ``ahead`` updates from now by quadratic extrapolation.
 
-    SpecTrain (Chen et al. 2018) and linear weight prediction (Kosson et al. 2021) use a line through two versions
-    instead. With momentum 0.9, the parabola stays stable at up to twice the step size.
+    The parabola passes through the last three versions (Newton's backward differences). SpecTrain (Chen et al. 2018)
+    and linear weight prediction (Kosson et al. 2021) use a line through two versions instead. With momentum 0.9, the
+    parabola stays stable at up to twice the step size.
     """
     move = now - before
     bend = move - (before - earlier)

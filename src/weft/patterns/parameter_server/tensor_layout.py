@@ -86,7 +86,7 @@ class ShardLayout:
         return np.zeros(self.nbytes, np.uint8)
 
     def holds(self, lent: memoryview | None) -> bool:
-        """Return True if the sender's shared memory ``lent`` has the size of this layout."""
+        """Return True if the shared-memory buffer ``lent`` has exactly the size of this shard's flat buffer."""
         return lent is not None and len(lent) == self.nbytes
 
 
@@ -114,7 +114,11 @@ def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
 
 
 def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SparseRows]:
-    """Return each table's rows from ``memory``, which holds the indices of all tables followed by their values."""
+    """Parse a payload of sparse rows, and return the indices and values for each table.
+
+    ``memory`` holds the row indices of all tables, followed by their values. ``counts`` gives the number of rows per
+    table.
+    """
     at, places, result = 0, [], []
     for count in counts:
         places.append(tensor_view(memory, at, count, torch.int64))

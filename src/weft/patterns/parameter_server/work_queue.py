@@ -27,7 +27,10 @@ class Share(NamedTuple):
 
 @dataclass
 class _Open:
-    """The local batches of an open global batch: unassigned (``free``), assigned (``held``) or ``done``."""
+    """The progress of an unfinished global batch.
+
+    Each of its local batches is unassigned (``free``), assigned to a worker (``held``) or finished (``done``).
+    """
 
     free: set[int]
     held: dict[int, set[int]] = field(default_factory=dict)
@@ -115,11 +118,12 @@ class WorkQueue:
     def done(self, share: Share, weight: float = 1.0) -> list[int]:
         """Mark a local batch as done. Duplicate and late results are ignored.
 
-        A global batch only drops its slowest local batches if the finished ones have a nonzero total ``weight``.
+        ``weight`` is its number of examples. With backup workers, a global batch completes without its slowest local
+        batches, but only if the finished ones have a nonzero total weight.
 
         Returns:
-            The sorted indices of the local batches to aggregate if this call completes the global batch, and otherwise
-            an empty list.
+            The sorted indices of the local batches to aggregate if this completes the global batch, or else an empty
+            list.
         """
         batch = self._open.get(share.batch)
         if batch is None or share.share in batch.done:

@@ -88,7 +88,10 @@ class ParameterTransfer:
 
     @torch.no_grad()
     def give(self, update: Update) -> list[list[int]]:
-        """Copy the gradients to the push buffers. Return, for each server, the indices of pieces without a gradient."""
+        """Copy the dense gradients and the running buffers into the send buffers.
+
+        Return, for each shard, the indices of the parameter slices that have no gradient.
+        """
         missing = []
         for flat, memory in zip(self.connection.flats, self.connection.begin(), strict=True):
             pieces, running = flat.views(memory)

@@ -78,7 +78,10 @@ def step_that_adds_parameters(
 
 
 def names_in(task: Task, method: str) -> set[str]:
-    """Return the global and attribute names used by the task's ``method`` and by the task methods that it calls."""
+    """Return the global and attribute names that appear in the code of the task's ``method``.
+
+    The search follows calls to other methods of the task, except for ``optimizer`` and ``schedule``.
+    """
     found, left = set[str](), [method]
     done = {"optimizer", "schedule"}
     while left:

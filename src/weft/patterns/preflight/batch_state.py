@@ -24,7 +24,7 @@ MAX_ATTRIBUTES = 20
 def batch_state_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
 ) -> str:
-    """Return a warning if an attribute depends on the batch and affects the next step, or "".
+    """Return a warning if the task carries batch statistics between steps in a plain attribute, or "" if not.
 
     ``changed`` lists the plain attributes that a training step writes to.
     """

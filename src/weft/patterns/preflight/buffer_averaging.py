@@ -1,4 +1,4 @@
-"""Checks that a model's buffers end up as in a single process when a batch is split into parts."""
+"""Checks whether splitting a batch across workers or into micro-batches changes the values of a model's buffers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 def buffer_averaging_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
-    """Return a warning if averaging a buffer across workers would differ from a single process, or "".
+    """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
 
     The check compares the buffer after a full batch with its mean over the two halves of that batch (the maximum, for
     integers). A running sum or a queue fails this check. BatchNorm buffers are skipped, because the plan already

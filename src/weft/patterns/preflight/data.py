@@ -113,7 +113,10 @@ def count_clients(
 
 
 def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
-    """Return a function that builds a training batch from indices, and the number of examples it can index."""
+    """Return a function that builds a training batch from example indices, and the number of available examples.
+
+    The preflight's checks use it to create their test batches.
+    """
     if data.first is not None:
         first = data.first
         return lambda indices: batches.of([first[k] for k in indices]), len(first)

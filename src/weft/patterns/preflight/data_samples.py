@@ -135,7 +135,10 @@ class _Fingerprint:
             self.exact.update(repr(value.shape).encode() + value.tobytes())
 
     def _add_floats(self, value: np.ndarray[Any, Any]) -> None:
-        """Add a weighted sum of ``value``. Each position has a different weight, so that swaps are detected."""
+        """Add a float array to the fingerprint as a weighted sum, which can be compared with a tolerance.
+
+        Each position has a different weight, so that reordered elements are detected.
+        """
         self.exact.update(repr(value.shape).encode())
         flat = np.nan_to_num(np.ravel(value).astype(np.float64), posinf=1e9, neginf=-1e9)
         weights = 1 + np.arange(1, len(flat) + 1) * GOLDEN % 1

@@ -108,9 +108,9 @@ class CastingSearch:
         self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error
 
     def largest_working_subset(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return a subset of ``names`` that can keep their dtype without making the task fail.
+        """Return as many of the tensors in ``names`` as possible that can stay uncast without making the task fail.
 
-        The search first tries to keep all of them, and then bisects greedily.
+        The search first tries to keep all of them, and then bisects greedily, so the result may not be optimal.
         """
         if not names or self.works(names):
             return names

@@ -68,11 +68,11 @@ def loss_weighting_warning(
 
 
 def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
-    """Yield the indices of two small batches, one of rare examples and one of common examples.
+    """Yield the indices of two small test batches, one with rare targets and one with common targets.
 
-    ``shown`` is a pair of (targets or masks, their example indices). Scalar targets are grouped by value. Rows are
-    grouped by how many entries equal the minimum, such as -100 for ignored tokens or False in a mask. Nothing is
-    yielded if all examples fall into one group.
+    ``shown`` holds a tensor of targets or masks, and the dataset index of each of its rows. Examples with a scalar
+    target are grouped by its value. Other examples are grouped by their number of padding entries, taken to be those
+    that equal the tensor's minimum (such as -100 or False). Nothing is yielded if there is only one group.
     """
     tensor, places = shown
     apart = max(1, -(-tensor.numel() // MAX_VALUES))
@@ -103,7 +103,7 @@ def scan_weight_hints(batch: Callable[[Indices], Any], examples: int) -> list[tu
 
 
 def weight_hints(dataset: Any) -> list[torch.Tensor]:
-    """Return the dataset's tensors that may determine an example's weight, such as targets and masks but not images."""
+    """Return the dataset's targets and masks, which may determine how much each example counts in the loss."""
     if isinstance(dataset, Subset):
         return [t[torch.as_tensor(dataset.indices)] for t in weight_hints(dataset.dataset)]
     shown = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
@@ -111,7 +111,10 @@ def weight_hints(dataset: Any) -> list[torch.Tensor]:
 
 
 def is_weight_hint(values: torch.Tensor) -> bool:
-    """Return True if ``values`` looks like targets or a mask: one scalar, or a non-float array, per example."""
+    """Return True if ``values`` looks like targets or a mask.
+
+    That is the case if each example has either a single value or an array that is not floating-point.
+    """
     return values.dim() == 1 or (values.dim() > 1 and not values.is_floating_point()) or values.shape[1:].numel() == 1
 
 
@@ -171,10 +174,10 @@ class LossProbe:
         return loss, count_examples(self.task, batch)
 
     def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
-        """Yield the indices of two small batches: examples whose ``num_examples`` count is 0, and the other examples.
+        """Split the examples in ``some`` into two small test batches, and yield the indices of both.
 
-        Adding the first batch to the second should not change the loss. Nothing is yielded unless ``some`` contains
-        both kinds.
+        The first batch has examples that ``Task.num_examples`` counts as 0, and the second has the others. Adding the
+        first batch to the second should not change the loss. Nothing is yielded unless both kinds are present.
         """
         if type(self.task).num_examples is Task.num_examples:
             return
@@ -229,7 +232,10 @@ class LossProbe:
     def _weighted_by_something(
         self, second: Indices, third: Indices, first: Indices, b: float, a: float, share: float
     ) -> bool:
-        """Return True if the losses of three batches and their pairwise unions are consistent with a weighted mean."""
+        """Return True if the loss behaves like a weighted mean over examples, whatever the weights are.
+
+        The test compares the losses of three batches with the losses of each pair of them combined.
+        """
         c, _ = self.of(third)
         with_second, with_first = self.of(second, third)[0], self.of(first, third)[0]
         if min(abs(b - c), abs(a - c)) <= self.rounding / TOLERANCE:

@@ -79,9 +79,10 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
 def check_between_steps(
     optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern
 ) -> None:
-    """Raise Incompatible if the optimizer has unsupported modes or a ``zero_grad`` that keeps gradients.
+    """Raise Incompatible if the optimizer relies on behavior between steps that the run does not provide.
 
-    The modes are ``train()`` and ``eval()``, which only some patterns call. Call this after one optimizer step.
+    This applies to ``train()`` and ``eval()`` methods, which only some patterns call, and to a custom ``zero_grad``
+    that leaves gradients in place. Call this after one optimizer step.
     """
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
@@ -126,7 +127,7 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
-    """Return True if any group has momentum, under the usual option names "momentum" and "betas"."""
+    """Return True if any parameter group has a nonzero ``momentum`` or ``betas[0]``."""
     return any(group.get("momentum") or (group.get("betas") or (0,))[0] for group in optimizer.param_groups)
 
 

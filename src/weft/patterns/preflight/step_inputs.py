@@ -42,10 +42,10 @@ class StepInputs:
         self.stepped, self.attributes = stepped, attributes
 
     def read(self, batch: Any, other: Any) -> str:
-        """Return what the optimizer step depends on, besides the gradients.
+        """Find out whether the optimizer step depends on state that ``Task.loss`` stores.
 
-        The result is ``LOSS`` if the step differs between ``batch`` and ``other``, a second batch of the same size. It
-        is ``CALLS`` if the step depends only on whether the loss was called, and "" if no dependency is found.
+        Return ``LOSS`` if the step differs between ``batch`` and ``other``, a second batch of the same size. Return
+        ``CALLS`` if it depends only on whether the loss was called, and "" if no dependency is found.
         """
         try:
             with preserve_host_rng(), torch.random.fork_rng(devices=[]):

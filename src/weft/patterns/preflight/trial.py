@@ -256,9 +256,9 @@ MAX_BATCHES = 100  # batches
 def representative_batch(
     task: Task, data: Data, batches: BatchLoader, pattern: Pattern, examples: int, from_end: bool = False
 ) -> Any:
-    """Return a batch from the start of the training set, or from its end.
+    """Return a batch of up to ``examples`` training examples, taken from the end of the dataset if ``from_end`` is set.
 
-    Batches with weight 0 are skipped, because their loss may be NaN.
+    Batches for which ``Task.num_examples`` returns 0 are skipped if possible, because their loss may be NaN.
     """
     there = (data.num_train or examples) if data.first is None else len(data.first)
     num = min(there, examples)

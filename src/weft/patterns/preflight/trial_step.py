@@ -167,7 +167,10 @@ def describe_moved_parameter(who: str, params: Mapping[str, Tensor], pointers: M
 
 
 def write_cause(model: nn.Module, parameter: str) -> str:
-    """Return a suffix for the message about a write to ``parameter`` if its module has ``max_norm`` set, or ""."""
+    """Return a note for messages that names ``max_norm`` as the cause of a write to ``parameter``.
+
+    Return "" if the parameter's module has no ``max_norm``.
+    """
     module = model.get_submodule(parameter.rpartition(".")[0])
     return " (by its max_norm)" if getattr(module, "max_norm", None) is not None else ""
 

@@ -77,9 +77,9 @@ class BatchClosing:
         return ClosedBatch(self.version, batch, shares, done)
 
     def joined(self, server: int, joined: m.Joined) -> float | None:
-        """Record that all replicas of one shard have received the pending update.
+        """Record a server's confirmation that all replicas of one shard have received the pending update.
 
-        Return the gradient norm over all shards once every shard has confirmed, and None until then.
+        Once every shard is confirmed, return the global gradient norm. Until then, return None.
         """
         if not self.is_aggregating or joined.version != self.version:
             expected = f"update {self.version} is pending" if self.is_aggregating else "no update is pending"

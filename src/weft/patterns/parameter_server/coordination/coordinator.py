@@ -118,7 +118,10 @@ class Coordinator:
         self.broadcast_busy(False)
 
     def broadcast_busy(self, busy: bool) -> None:
-        """With replicas, announce the start or end of a pause, so that peers do not take it for a failure."""
+        """Tell the other processes that the coordinator is starting or finishing an evaluation or checkpoint.
+
+        It sends no heartbeats in between, which could otherwise trigger a failover. Without replicas, nothing is sent.
+        """
         if self.pattern.replicas > 1:
             for member in self.endpoint.peers:
                 self.outbox.send(member, m.Busy(self.server.epoch, busy))
@@ -232,7 +235,7 @@ class Coordinator:
         return all(share in self.server.shards[number].held for number in self.voter.view.served_by(self.rank))
 
     def close_next(self) -> None:
-        """Tell all servers to apply the batches that are ready, in order."""
+        """Turn each global batch that is ready into an update, and tell all servers to aggregate and apply it."""
         while self.leads and (closed := self.closing.next()) is not None:
             report = self.server.report
             report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]

@@ -30,7 +30,7 @@ STALL_S = 1.0  # a longer gap between checks means that this server was itself s
 
 @dataclass
 class Election:
-    """The votes for a proposed ``epoch``."""
+    """The state of a running election: the proposed epoch and the votes received so far."""
 
     epoch: int
     begun: float
@@ -86,12 +86,12 @@ class ElectionManager:
 
     @property
     def within_reach(self) -> set[int]:
-        """The processes that are connected or may still respond."""
+        """The processes that are connected, plus the servers that have not answered since this one restarted."""
         return self.busy | set(self.endpoint.peers)
 
     @property
     def is_behind(self) -> bool:
-        """Whether another process has a newer view."""
+        """Whether another process is known to have a newer view than this server."""
         return self.newest > self.voter.view.epoch
 
     @property
@@ -100,7 +100,10 @@ class ElectionManager:
         return self.election is None and not (self.gone_since.keys() & self.voter.view.servers) and self.voter.is_free
 
     def rejoin(self) -> None:
-        """Mark this server as restarted, and delay its first proposal so that a coordinator can contact it first."""
+        """Mark this server as restarted, and briefly keep it from starting an election.
+
+        The delay gives the current coordinator time to contact this server first.
+        """
         self.voter.replaced.add(self.server.rank)
         self.not_before = time.monotonic() + 2 * STAGGER_S
 
@@ -146,7 +149,7 @@ class ElectionManager:
             self.report_unreachable(now)
 
     def check_timeout(self, now: float) -> None:
-        """Raise PeerLost if this server has had no stable view for longer than the timeout."""
+        """Raise PeerLost if a failover has not completed within the communication timeout."""
         is_inactive = self.voter.view.lead == self.server.rank and not self.candidate.is_active
         if self.is_settled and not self.is_behind and not self.awaited and not is_inactive:
             self.unsettled_since = now
@@ -184,10 +187,9 @@ class ElectionManager:
 
     @property
     def unreachable_replicas(self) -> set[int]:
-        """The unreachable servers that replicate one of this server's shards.
+        """The unreachable servers that share a shard with this server and should be reported to the coordinator.
 
-        This server reports them to the coordinator. The set never includes the coordinator, and is empty if this server
-        is the coordinator.
+        The coordinator itself is never included. On the coordinator, the set is empty.
         """
         view = self.voter.view
         near = {member for chain in view.chains if self.server.rank in chain for member in chain}

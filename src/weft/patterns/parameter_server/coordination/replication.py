@@ -70,15 +70,19 @@ class Replication:
             self.ctx.elastic.remember(bytes(self.voter))
 
     def is_current(self, message: m.Any) -> bool:
-        """Return True if the message belongs to an epoch in which this server may still take part."""
+        """Return True if the message should be handled, and False if it should be ignored because of a failover.
+
+        Election, join and leave messages are always handled. Other messages must belong to the current epoch, and are
+        ignored while this server is waiting for a new view.
+        """
         if isinstance(message, EPOCH_INDEPENDENT):
             return True
         return self.server.is_current(message) and self.voter.is_free and not self.is_blank
 
     def defer_if_early(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> bool:
-        """Postpone a ``State`` message whose view is not installed yet. Return True if the message was postponed.
+        """Queue a ``State`` message that belongs to a future epoch, and return True if the message was queued.
 
-        If the message instead comes from a server in an outdated epoch, reply with ``Deny``.
+        As a side effect, a server that sends a message from an outdated epoch gets a ``Deny`` in reply.
         """
         if isinstance(message, m.State) and message.epoch > self.server.epoch:
             self.early.append((peer, message, payload))

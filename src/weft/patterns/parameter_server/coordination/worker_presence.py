@@ -55,7 +55,7 @@ class WorkerPresence:
             self.idle.remove(worker)
 
     def waits(self, now: float) -> list[float]:
-        """Return the remaining waiting times of the idle workers that may not run ahead yet, in seconds."""
+        """Return the seconds until each idle worker may run ahead of the others, omitting workers that already may."""
         return [left for worker in self.idle if (left := self.patience.left(worker, now))]
 
     def count(self, now: float) -> None:

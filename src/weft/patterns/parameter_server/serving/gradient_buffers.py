@@ -24,7 +24,7 @@ class GradientBuffers:
         self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in message order
 
     def place(self, message: m.Push | m.Copy, head: Head) -> Sequence[memoryview]:
-        """Return the buffers for a payload: one for the dense gradients and one for the sparse rows."""
+        """Return the buffers that will receive a message's dense gradients and its sparse rows."""
         flat = self.flats[message.shard]
         placed = self.placed.setdefault(head.sender, deque())
         if self.compressors and isinstance(message, m.Push):

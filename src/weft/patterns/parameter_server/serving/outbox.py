@@ -22,7 +22,10 @@ class Outbox:
         self.seq = self.bytes_sent = self.messages = 0
 
     def send(self, peer: int, message: m.Any, payload: Sequence[Any] = ()) -> Sending | None:
-        """Send a message. Skip a disconnected peer, whose loss is reported by a separate event."""
+        """Send a message to ``peer``. If the peer is disconnected, drop the message and return None.
+
+        The disconnection is reported separately, by a ``Lost`` event.
+        """
         if self.before_sending is not None:
             self.before_sending()
         if peer == self.rank:

@@ -39,7 +39,7 @@ class ServedShard:
         self.holding.forget([*self.reading.values(), *(p.version for p in self.held.values())])
 
     def forget_worker(self, worker: int) -> None:
-        """Drop the reads of a disconnected worker."""
+        """Discard the pending read requests of a disconnected worker, and forget which version it was using."""
         self.reading.pop(worker, None)
         self.waiting = [wish for wish in self.waiting if wish[0] != worker]
 
