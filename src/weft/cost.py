@@ -156,8 +156,8 @@ def ring_all_reduce_bytes(nbytes: int, world: int) -> int:
 def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
     """Return the bytes sent to all-reduce ``nbytes`` with ``algorithm``, averaged over the ranks.
 
-    If ``world`` is not a power of two, "tree" and "halving" have the extra ranks hand their data to a partner. Those
-    ranks send less than the average, and their partners send more.
+    If ``world`` is not a power of two, "tree" and "halving" have the extra ranks hand their data to a partner, so some
+    ranks send more than others.
     """
     if algorithm == "direct":
         return (world - 1) * nbytes
@@ -171,16 +171,17 @@ def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
 def background_transport(transport: str, asked: str) -> str:
     """Return the transport to use for messages that arrive while the receiver is computing.
 
-    If ``asked`` is "auto", TCP replaces shared memory and Gloo. A shared-memory receiver polls, which competes with the
-    computation for the CPU and the GIL. Gloo cannot receive a message whose size is not known in advance.
+    ``transport`` is the run's main transport, and ``asked`` is the one that the user requested. If the user left the
+    choice to Weft ("auto"), TCP replaces shared memory and Gloo. A shared-memory receiver polls, which competes with
+    the computation for the CPU and the GIL. Gloo cannot receive a message whose size is not known in advance.
     """
     return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
 
 
 def endpoint_transport(transport: str) -> str:
-    """Return ``transport`` if it provides an Endpoint, and "tcp" otherwise.
+    """Return the transport to use between processes that may leave during a run.
 
-    Processes that may leave during a run need an Endpoint to communicate.
+    Such processes communicate through an ``Endpoint``. If ``transport`` does not provide one, "tcp" is used instead.
     """
     return transport if transport in ("shm", *MESSAGE_TRANSPORTS) else "tcp"
 

@@ -90,7 +90,8 @@ class FailureRecord:
 class RestartBudget:
     """A limit on the restarts of a killed process, which prevents endless crash loops.
 
-    A process is restarted at most ``MOST`` times within ``WITHIN_S`` seconds or from the same point of the run.
+    A process is not restarted if it already had ``MOST`` recent restarts. A restart counts as recent if it happened in
+    the last ``WITHIN_S`` seconds, or if the run has made no progress since then.
     """
 
     MOST, WITHIN_S = 5, 60.0

@@ -27,7 +27,10 @@ FORMS = {
 
 
 class Best(msgspec.Struct, frozen=True):
-    """The best evaluation so far, as judged by ``metric``. ``metrics`` holds its results, with None if non-finite."""
+    """The best evaluation so far, as judged by ``metric``.
+
+    ``metrics`` holds all results of that evaluation. NaN and infinite values are stored as None.
+    """
 
     metric: str
     direction: str
@@ -84,7 +87,10 @@ class Criterion:
 
 
 def matches_criterion(criterion: Criterion | None, best: Best | None) -> bool:
-    """Return True if ``criterion`` is set, and ``best`` is None or has the same metric and direction."""
+    """Return True if the saved result ``best`` can still be used with the ``criterion`` of a resumed run.
+
+    The criterion must be set, and ``best`` must be None or have the same metric and direction.
+    """
     return criterion is not None and (
         best is None or (best.metric, best.direction) == (criterion.metric, criterion.direction)
     )
@@ -157,7 +163,10 @@ class Scoreboard:
         self.scores = Scores(saved.step, saved.metrics, best, to_beat, waited)
 
     def counts(self, step: int) -> bool:
-        """Return True if an evaluation at ``step`` updates the scores. Unscheduled ones, such as at a pause, do not."""
+        """Return True if an evaluation at ``step`` should update the scores.
+
+        Only the periodic evaluations and the final one count. An extra evaluation, such as at a pause, does not.
+        """
         if not self.every or not step or self.is_cut_off:
             return False
         return step % self.every == 0 or step == self.total_steps

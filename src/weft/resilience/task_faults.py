@@ -74,7 +74,10 @@ def _sleep(seconds: float) -> None:
 
 
 class _Slower(torch.autograd.Function):
-    """An identity function that sleeps after the backward pass, for ``extra`` times the forward and backward time."""
+    """An identity function on the loss that simulates slow compute by sleeping at the end of the backward pass.
+
+    The sleep lasts ``extra`` times as long as the forward and backward passes together.
+    """
 
     @staticmethod
     def forward(ctx: Any, loss: Tensor, extra: float, forward_s: float) -> Tensor:

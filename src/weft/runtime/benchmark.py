@@ -125,7 +125,10 @@ def report_gpus(seat: ProcessHandle) -> None:
 
 
 def report_default_facts(seat: ProcessHandle) -> None:
-    """Describe a placeholder model to the driver, for a benchmark without a task: 25 MB of matrices and AdamW."""
+    """Send the driver the description of a default model, for a benchmark that was started without a task.
+
+    The model consists of 25 MB of weight matrices and is trained with AdamW.
+    """
     config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
     payload = seat.spec.payload
     device, why = choose_device(config, None, payload["per_host"], payload["shares_gpus"])

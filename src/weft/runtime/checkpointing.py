@@ -47,9 +47,10 @@ def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> 
 
 
 def joiner_resume(begun: AttemptStart) -> Resume | None:
-    """Return a Resume with only the data position, for a worker that joins a resumed run.
+    """Return the data position at which a worker starts when it joins a run that was resumed from a checkpoint.
 
-    Such a worker may have no access to the checkpoint, and needs nothing else from it.
+    The result holds no other state, because such a worker may have no access to the checkpoint and needs nothing else
+    from it. Return None if there is no saved data position.
     """
     if begun.sampler is None:
         return None

@@ -211,7 +211,11 @@ class ReferenceLoop:
         return losses / weights
 
     def _as_stages(self, rank: int, microbatch: int) -> Callable[[Callable[[], Tensor]], Tensor]:
-        """Return a wrapper that calls a loss function. For a pipeline, it seeds each block as the stages do."""
+        """Return a function that computes the loss of one micro-batch with the same random seeds as the workers.
+
+        The returned function takes a callable that computes the loss. For a pipeline, it reseeds the generators before
+        each block of the model, as the pipeline stages do. Otherwise, it just calls the callable.
+        """
         if self.pipeline is None or self.pipeline.chunks:
             return lambda loss: loss()
         items = self.pipeline.items

@@ -1,4 +1,4 @@
-"""Runs the first steps of a run on temporary workers, for benchmarks and for the equivalence check."""
+"""Runs a few training steps on temporary workers, for benchmarks and for the equivalence check."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[Group]:
 
 @contextlib.contextmanager
 def open_links(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
-    """Open this process's links to the named groups, with any permanent network faults from ``config.faults``."""
+    """Open this process's links to the named groups, and close them on exit.
+
+    Simulated network faults from ``config.faults`` are applied to the links, unless they are tied to a specific step.
+    """
     lasting = permanent_faults(config)
     with contextlib.ExitStack() as at_end:
         links: dict[str, Link] = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}

@@ -1,4 +1,4 @@
-"""The entry points that a cluster starts in each process of a run. Unlike the driver, they import torch."""
+"""The entry points that a cluster starts in each process of a run. Unlike the driver, this module imports torch."""
 
 from __future__ import annotations
 

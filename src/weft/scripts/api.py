@@ -152,7 +152,7 @@ class Process:
         os._exit(0 if isinstance(verdict, str) else verdict.code)
 
     def end_first(self) -> None:
-        """Register the exit hook again, so that it runs before those of the libraries loaded so far."""
+        """Register the exit hook again, so that it runs before the ``atexit`` hooks of libraries imported so far."""
         atexit.unregister(self.on_exit)
         atexit.register(self.on_exit)
 

@@ -163,7 +163,9 @@ class AttachedRun:
     # -- batches
 
     def split(self, *batch: Any, dim: int = 0) -> Any:
-        """Return this worker's part of worker 0's batch, for a script without a DataLoader.
+        """Split a global batch between the workers, and return this worker's part. Use this if there is no DataLoader.
+
+        All workers must pass a batch of the same structure, but only the values of worker 0 are used.
 
         Args:
             *batch: Tensors, or tuples, lists and dicts of them.

@@ -148,7 +148,10 @@ def newest(training: Training, root: Path) -> Path | None:
 
 
 def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, Any]:
-    """Load a checkpoint from any pattern and worker count, and return the values saved with it."""
+    """Load a checkpoint, and return the extra values that the script passed to ``run.save``.
+
+    The checkpoint may have been saved with a different pattern or number of workers.
+    """
     link, config, recorder = training.link, training.config, training.recorder
     manifest = checkpoint.read_manifest(path)
     before, now = saving_pattern(path, manifest.meta), registry.build(config.pattern, config.pattern_options)

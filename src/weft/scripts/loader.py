@@ -258,7 +258,10 @@ class PreparedLoader:
                 set_generator_state(generator, saved)
 
     def unsaved(self) -> list[str]:
-        """Describe each iterator that the sampler holds, because a checkpoint cannot save an iterator's position."""
+        """Return a description of each iterator stored in the sampler, for the warning about unsaved state.
+
+        A checkpoint cannot save the position of an iterator.
+        """
         found = search([self.original.batch_sampler], lambda value: isinstance(value, Iterator | Dataset))
         return [f"the sampler's iterator {keys[-1]}" for keys, value in found if not isinstance(value, Dataset)]
 

@@ -19,7 +19,7 @@ from weft.patterns.training.batch_placement import tensors_in
 from weft.patterns.training.divergence_check import SAMPLES
 from weft.task import container_values
 
-MARK = "_weft_share"  # the attribute that tags a batch's tensors with their Share
+MARK = "_weft_share"  # the attribute that tags a batch's tensors with their LocalBatch
 
 
 class LocalBatch(NamedTuple):
@@ -50,7 +50,7 @@ class LocalBatch(NamedTuple):
 
     @property
     def examples(self) -> float:
-        """The number of examples attributed to this worker. Duplicated examples are divided among their copies."""
+        """The number of examples that count toward this worker. A batch that all workers process is divided evenly."""
         return (self.stop - self.start) / self.copies
 
 

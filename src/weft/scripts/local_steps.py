@@ -173,9 +173,10 @@ class LocalTraining(Training):
             self._before_use()
 
     def _before_use(self, *unused: Any) -> None:
-        """Average the workers' models before an evaluation or ``state_dict()`` that follows a ``break`` from the loop.
+        """Average the workers' models before the script evaluates the model or calls ``state_dict()``.
 
-        Inside the training loop, this only warns, because the other workers may be several steps ahead.
+        This is needed if the script left its training loop with ``break``, which skips the averaging at the end of the
+        epoch. Inside the training loop, this only warns, because the other workers may be several steps ahead.
         """
         if self._equal_at == self.lockstep.steps or self.replica.own is not None:
             return

@@ -39,7 +39,11 @@ class LossChecks:
     """Warns if a loss combines batches with different weights, or uses a different reduction than Weft assumes."""
 
     def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
-        """Pass ``is_verified=True`` to skip the reduction check for a script that has passed the equivalence check."""
+        """Create the checks.
+
+        Pass ``is_verified=True`` if the script has passed the equivalence check. The loss reduction is then not
+        checked.
+        """
         self.world, self.sums, self.warn = world, sums, warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
@@ -80,7 +84,7 @@ class LossChecks:
         self._has_fetched = False
 
     def _weight_of(self, share: LocalBatch) -> Hashable:
-        """Return a key that is equal for two batches if each worker gives both the same weight."""
+        """Return a key for comparing how batches are weighted. Batches with equal keys get the same gradient scale."""
         if self.sums:
             return share.copies
         return share.total if share.copies == 1 and share.total % self.world else 0

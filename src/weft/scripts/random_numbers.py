@@ -76,8 +76,8 @@ class SharedRandomStream:
     def drawing(self) -> Iterator[None]:
         """Switch the random generators to the shared stream inside the block.
 
-        Afterward, each generator returns to its previous state. The exception is a generator that was already in sync
-        with the stream, which keeps its advanced state as it would without Weft.
+        On exit, a generator gets its previous state back if that state differed from the shared stream's. Otherwise, it
+        keeps the advanced state, as it would without Weft.
         """
         own, before = get_state(self.generators), self.state
         set_state(before, self.generators)

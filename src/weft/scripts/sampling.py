@@ -29,7 +29,7 @@ NOT_REPLAYED = (
 
 @dataclass(eq=False)
 class Progress:
-    """The progress of one pass over a loader, which checkpoints store in field order."""
+    """The progress of one pass over a loader. Checkpoints store the fields by position, so do not reorder them."""
 
     random_state: State  # the state at the start of the pass
     batches: int = 0  # the number that the script has received

@@ -119,7 +119,10 @@ class ScriptModel(PeerModel):
 
 
 class GradientWeight:
-    """Scales the gradients of each backward pass before they are accumulated. A factor of 1 installs no hooks."""
+    """Hooks that multiply the gradients of each backward pass by a factor before they are added to ``grad``.
+
+    No hooks are installed while the factor is 1.
+    """
 
     def __init__(self) -> None:
         self.factor = 1.0

@@ -155,7 +155,10 @@ def _saved(value: Any) -> Any:
 
 
 def _restore(holder: Any, key: Any, saved: Any) -> None:
-    """Restore one attribute or item of ``holder``, in place if possible, because the script may hold a reference."""
+    """Set the attribute or item ``key`` of ``holder`` to its ``saved`` value.
+
+    The existing object is updated in place if possible, because the script may hold a reference to it.
+    """
     value: Any = children_of(holder).get(key)
     if isinstance(saved, dict) and "generator" in saved:
         if is_generator(value):  # otherwise the sampler creates it on first use

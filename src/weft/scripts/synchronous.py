@@ -84,7 +84,11 @@ class Synchronous(Training):
             )
 
     def loss_of_closure(self, loss: Any) -> Any:
-        """Return the loss of the global batch, so that L-BFGS calls the closure equally often on all workers."""
+        """Combine the losses that the workers' optimizer closures returned into the loss of the global batch.
+
+        Optimizers such as L-BFGS use the loss to decide how often to call the closure, so all workers must see the same
+        value.
+        """
         if loss is None:
             return None
         loss = torch.as_tensor(loss).detach()

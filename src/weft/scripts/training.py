@@ -134,8 +134,9 @@ class Training:
     def share_rule(self, batch_size: int | None) -> Callable[[int], LocalBatch]:
         """Return a function that maps the size of a global batch to this worker's part of it.
 
-        BatchNorm and ``.squeeze()`` need two examples per worker. Where that matters, a last batch that is too small is
-        given to every worker in full.
+        If a batch is too small to split, every worker gets all of it. Each worker needs at least one example. During
+        training, or if the script gathers or averages results per batch, it needs two, because BatchNorm and
+        ``.squeeze()`` mishandle a batch of one. That higher minimum applies only if ``batch_size`` allows it.
         """
         rank, world, is_training = self.link.rank, self.link.world, not self.evaluates
         two_per_worker = (batch_size or 2 * world) >= 2 * world
@@ -144,7 +145,11 @@ class Training:
         )
 
     def may_regroup(self, examples: int) -> bool:
-        """Return True, with a warning, if a small last evaluation batch may take examples from the batch before it."""
+        """Return True if examples may be moved into a last evaluation batch that is too small to split.
+
+        This is allowed, with a warning, unless the script calls ``run.gather`` or ``run.mean`` inside the loop.
+        ``examples`` is the size of the last batch.
+        """
         if not self.reduces_batches:
             self.recorder.warn(
                 f"The last evaluation batch has only {examples} example{'s' * (examples != 1)}, too few to split "
@@ -302,10 +307,10 @@ class Training:
             )
 
     def completes_step(self, optimizer: Optimizer) -> bool:
-        """Return True if this call of ``optimizer`` completes a training step.
+        """Return True if this ``step()`` call of ``optimizer`` completes a training step.
 
-        A step is complete when every optimizer has stepped, or when one steps again, because the others may belong to
-        another phase of training.
+        With several optimizers, a training step is complete once all of them have stepped. It is also complete if the
+        same optimizer steps a second time, because the others may be used only in another phase of training.
         """
         return (
             optimizer in self._stepped

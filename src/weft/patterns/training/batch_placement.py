@@ -86,7 +86,7 @@ class BatchPlacer:
         return made
 
     def _note(self, batch: Any, examples: int) -> None:
-        """Record the number of examples for a batch that contains no tensor to tag.
+        """Record the number of examples in a global table, for a batch that has no tensor to store the number on.
 
         If the batch cannot be weakly referenced, such as a plain list of strings, the record lasts only until the next
         such batch.
@@ -101,7 +101,10 @@ class BatchPlacer:
 
 
 def item_name(k: int) -> str:
-    """Return the name of list item ``k`` in a tensor's dotted path. Items from ``MAX_LIST_NAMES - 1`` on share one."""
+    """Return the name of the ``k``-th item of a list, for use in a tensor's dotted path such as "images.0".
+
+    The name is the index, capped at ``MAX_LIST_NAMES - 1``.
+    """
     return str(min(k, MAX_LIST_NAMES - 1))
 
 

@@ -71,7 +71,10 @@ class BatchLoader(BatchCollator):
         return self.place(self.collate(examples), len(examples))
 
     def missing(self, batch: Any) -> str:
-        """Describe where ``batch``, the latest one loaded, contains NaN and how to fix that. Return "" without NaN."""
+        """Return an error text that says where ``batch`` contains NaN and how to fix it, or "" if it has no NaN.
+
+        ``batch`` must be the most recently loaded batch.
+        """
         found = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
         if (name := next(found, None)) is None:
             return ""

@@ -64,8 +64,9 @@ def validation_indices(
 ) -> list[Indices]:
     """Return the sorted validation indices of each client, or an empty list if they cannot be determined.
 
-    If Weft partitioned the training set, the validation set is partitioned in the same way. Otherwise the task's
-    ``held_out_client_of`` assigns the examples. ``owned`` holds each client's training indices.
+    If Weft assigned the training examples to clients at random or by label, it distributes the validation examples in
+    the same way. If the task defines the clients, its ``held_out_client_of`` assigns the validation examples. ``owned``
+    holds each client's training indices.
     """
     owner = np.full(len(train), -1)  # -1 marks the examples of excluded clients
     for client, own in enumerate(owned):

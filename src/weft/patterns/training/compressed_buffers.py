@@ -50,9 +50,10 @@ def make_buffers(
 
 
 def take_momentum(replica: WorkerModel) -> Momentum | None:
-    """Set the optimizer's momentum to zero and return the original setting, so it can be applied before compression.
+    """Turn off the optimizer's momentum, so that Weft can apply momentum before compression instead.
 
-    Return None and leave the optimizer unchanged if the preflight found that its momentum cannot be moved.
+    Return the original momentum setting. If the preflight found that this is not possible for the optimizer, leave it
+    unchanged and return None.
     """
     found = replica.ctx.facts.optimizer.momentum
     if found is None:
@@ -104,9 +105,10 @@ def extract_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str
 
 
 def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: Sequence[Mapping[str, Any]]) -> Any:
-    """Return a saved optimizer state with the momentum of a compressed run moved back into it.
+    """Convert the optimizer state saved by a run with compression, so that the run can resume without it.
 
-    This lets a run resume without compression. The codec's error feedback is discarded.
+    A run with compression may keep the momentum outside the optimizer. This function moves it back into the optimizer
+    state. The codec's error feedback is discarded.
 
     Args:
         optimizer: The optimizer state, keyed by parameter name.
@@ -240,10 +242,10 @@ class CompressedBuffers(FlatBuffers):
 
 
 def run_collectives(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
-    """Run the collectives that a codec's ``exchanging`` generator requests.
+    """Perform one compressed exchange, by running each collective that the codec's generator ``exchanging`` yields.
 
-    The extra tensors in ``beside`` are included in the first all-reduce. Return those that still need to be reduced:
-    all of them if the codec requested no all-reduce, and otherwise an empty list.
+    ``beside`` holds uncompressed tensors, which are added to the first all-reduce to save a call. If the codec requests
+    no all-reduce, they are returned for the caller to reduce. Otherwise, the returned list is empty.
     """
     asked = next(exchanging)
     while True:
@@ -291,10 +293,10 @@ def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int)
 
 
 def bytes_per_exchange(facts: Facts, spec: Spec, steps: int) -> tuple[list[int], list[int]]:
-    """Return (bytes of each all-reduce, bytes of each all-gather) in one exchange.
+    """Return the payload sizes of one compressed exchange in bytes, as a list of all-reduces and one of all-gathers.
 
-    The first all-reduce includes the uncompressed tensors. ``steps`` is the length of the run if the codec warms up,
-    and otherwise 0.
+    The first all-reduce includes the uncompressed tensors. Pass the length of the run as ``steps`` to average the sizes
+    over the run, including the codec's warm-up. Pass 0 to get the sizes after the warm-up.
     """
     trained = [p for p in facts.params if p.trainable and not p.sparse]
     large = [p for p in trained if is_compressed(p.shape)]

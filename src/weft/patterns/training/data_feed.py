@@ -39,7 +39,10 @@ class Feed(Protocol):
         """Load ``indices`` as a batch on the device. They must come from the latest call to ``next``."""
 
     def missing(self, batch: Any) -> str:
-        """Describe where ``batch``, the latest one loaded, contains NaN and how to fix that. Return "" without NaN."""
+        """Return an error text that says where ``batch`` contains NaN and how to fix it, or "" if it has no NaN.
+
+        ``batch`` must be the most recently loaded batch.
+        """
 
     def companion(self, index: int) -> int:
         """Return the index of a second example to load with ``index``, for models that reject a batch of one.

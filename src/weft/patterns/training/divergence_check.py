@@ -24,7 +24,11 @@ class DivergenceCheck:
     """
 
     def __init__(self, replica: Replica, has_copy: bool = True) -> None:
-        """Pass ``has_copy=False`` if the workers shard or share their parameters, to check only hyperparameters."""
+        """Create the check for ``replica``.
+
+        Pass ``has_copy=False`` if the workers do not each hold their own full copy of the parameters. Only the
+        hyperparameters are compared in that case.
+        """
         self.replica, self.has_copy, self.begun = replica, has_copy, replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
         self.has_warned = False

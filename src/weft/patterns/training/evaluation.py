@@ -67,7 +67,10 @@ def has_modes(optimizer: Any) -> bool:
 
 
 def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> dict[str, tuple[Tensor, float]]:
-    """Return the task's sums (float64, on the CPU) and counts for ``batch``. The loss is added if it is missing."""
+    """Run ``Task.evaluate`` on ``batch``, and return a (sum, count) pair for each metric.
+
+    The sums are float64 CPU tensors. If the task reports no "loss" metric, it is computed with ``Task.loss``.
+    """
     return validate_sums(task, batch, task.evaluate(model, batch), lambda: task.loss(model, batch))
 
 
@@ -154,7 +157,7 @@ class Totals:
         self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
 
     def summary(self) -> dict[str, float]:
-        """Return the metrics from ``Task.summarise``, with the mean loss as the first entry if "loss" is missing."""
+        """Return the final metrics from ``Task.summarise``, and add the mean loss if they do not include "loss"."""
         totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
         loss, count = totals["loss"]
         metrics = self.task.summarise(totals)

@@ -106,13 +106,16 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         """Exchange parameters after the optimizer step, if needed. ``step`` is the number of completed updates."""
 
     def check_task(self, method: str) -> None:
-        """Raise an error if the task's ``method`` has just written to memory that other workers read."""
+        """Raise an error if the task has modified memory that this worker shares with other workers.
+
+        ``method`` is the name of the task method that has just run. The default does nothing.
+        """
 
     def flush(self) -> None:
         """Synchronize the replicas before an evaluation, before a checkpoint, and at the end."""
 
     def state(self) -> dict[str, Any]:
-        """Return the state that is identical on all ranks after ``flush``."""
+        """Return the checkpoint state that all ranks have in common. This is called after ``flush``."""
         return {}
 
     def own_state(self) -> dict[str, Any]:
@@ -151,7 +154,10 @@ class PeriodicExchange(Exchange):
         """
 
     def average_anchors(self) -> None:
-        """Average the workers' reference points, which may differ after a worker has called ``rebase``."""
+        """Average the reference points from which the workers measure their parameter deltas.
+
+        These points may differ between workers after one of them has called ``rebase``.
+        """
 
     def announce_model(self) -> None:
-        """Update the copies that workers keep of each other's models, if any, after all workers load a new model."""
+        """Refresh any copies that workers keep of each other's models. Call this after all workers load new weights."""

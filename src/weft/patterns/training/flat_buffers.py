@@ -64,9 +64,10 @@ class FlatBuffers:
         link.all_reduce([*self.buffers, *beside])
 
     def take_back(self, names: Iterable[str]) -> None:
-        """Return the unused results for the parameters ``names`` to the error feedback, to be sent again later.
+        """Add the exchanged values of the parameters ``names`` back to the codec's error feedback.
 
-        Without compression, this does nothing.
+        Call this for parameters that the optimizer skips in this step, so that their values are sent again later
+        instead of being lost. Without compression, this does nothing.
         """
 
     def state(self) -> dict[str, Any]:
@@ -91,6 +92,9 @@ def all_finite(tensors: Iterable[Tensor]) -> bool:
 
 
 def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
-    """Return the parameters that are the sole users of their whole storage, and can therefore be moved safely."""
+    """Return the parameters whose data can safely be moved into another buffer.
+
+    Such a parameter is contiguous, fills its whole storage, and shares it with no other parameter in ``params``.
+    """
     places = Counter(p.untyped_storage().data_ptr() for p in params.values() if p.numel())
     return {n: p for n, p in params.items() if owns_storage(p) and places[p.untyped_storage().data_ptr()] <= 1}

@@ -64,7 +64,10 @@ class RunningBuffers:
         self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
 
     def stage(self, scale: float) -> list[Tensor]:
-        """Return the tensors to add to the all-reduce. ``scale`` is this worker's weight in the mean."""
+        """Return the floating-point buffers multiplied by ``scale``, for the caller to include in its all-reduce.
+
+        ``scale`` is this worker's weight in the mean. Call ``take`` after the all-reduce.
+        """
         for buffer in self.elsewhere:  # these values are stale, so they must not contribute
             if buffer.is_floating_point():
                 buffer.zero_()

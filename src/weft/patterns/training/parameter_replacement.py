@@ -1,4 +1,4 @@
-"""In-place replacement of a model's parameters, so that a task that stored the model sees the new ones."""
+"""Helpers that replace a model's parameters in place, so that existing references to the model stay valid."""
 
 from __future__ import annotations
 

@@ -175,9 +175,10 @@ def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
 
 
 def describe_foreign_parameter(parameter: Tensor) -> str:
-    """Return sentences for an error message about an optimizer parameter that was not in the given ``params``.
+    """Describe a parameter that the task's optimizer holds although it is not part of the model.
 
-    Return "" if no module owns the parameter.
+    The text names the module that owns the parameter, and is meant to be appended to an error message. It is empty if
+    no module owns the parameter.
     """
     module, name = find_owner(parameter)
     if module is None:

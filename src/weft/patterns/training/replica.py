@@ -132,9 +132,9 @@ class Replica(WorkerModel):
     def gradients(self) -> Update:
         """Compute the gradients of this worker's next local batch.
 
-        The per-example gradients are summed and divided by the total size of the local batches that are averaged
-        together. Summing the result over those ranks therefore gives the mean gradient. If each rank trains
-        independently, the result is the mean over its local batch.
+        The gradients are scaled by this worker's fraction of the examples in the step, so that summing them over the
+        ranks gives the mean gradient. If each rank trains independently, the result is the mean gradient of its local
+        batch.
         """
         start = time.perf_counter()
         if (spans := self.spans) is not None:
@@ -205,7 +205,11 @@ class Replica(WorkerModel):
         return batch, 0.0
 
     def check_task_writes(self) -> None:
-        """Check for parameters and buffers that the task's code replaced or newly wrote during this step."""
+        """Check how the task's code changed the model's parameters and buffers in this step.
+
+        Raise TaskError if a parameter was unfrozen or replaced. Buffers that were written for the first time are queued
+        for synchronization, or raise TaskError if the pattern cannot add buffers during a run.
+        """
         self.parameters.check(self.step + 1)
         if not (late := self.buffers.after_step()):
             return
@@ -379,8 +383,9 @@ def late_buffer_error(buffer: str, step: int, task: Task, why_late: str) -> Task
 def restore_host_rng(state: Mapping[str, Any], ctx: Context) -> None:
     """Restore the state of Python's and NumPy's global generators from a checkpoint.
 
-    Nothing is restored if the assignment of random streams to ranks has changed (see ``rng_streams``), because ranks
-    that share a local batch could otherwise resume with different generator states.
+    Nothing is restored if the run resumes with a different number of workers, or with different ranks sharing a local
+    batch. Ranks that share a local batch must have the same generator state, and the saved states would not guarantee
+    that.
     """
     kept = state.get("host_random", [])
     if kept and state.get("draws", [*range(len(kept))]) == rng_streams(ctx.pattern, ctx.world):
@@ -399,9 +404,9 @@ def split_microbatches(indices: Indices, pieces: int, least: int) -> list[Indice
 
 
 def rng_streams(pattern: Pattern, world: int) -> list[int]:
-    """Return, for each rank, the ID of its Python and NumPy random stream.
+    """Return a list that identifies, for each rank, which seed its Python and NumPy generators use.
 
-    Ranks that share a local batch share a stream. In federated runs, every rank has its own.
+    Ranks that work on the same local batch get the same ID. In federated runs, every rank has its own.
     """
     return [
         rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)

@@ -86,9 +86,10 @@ class ModelBuffers:
         return [place for each in self.running for place in each.places]
 
     def after_step(self) -> Sequence[str]:
-        """Put the original tensors back into any buffers that the step reassigned, with their new values.
+        """Handle the buffer writes of a training step, and return the names of buffers written for the first time.
 
-        Return the names of the buffers that were written for the first time. From now on, they count as ``running``.
+        If the step assigned a new tensor to a buffer, its values are copied into the original tensor, which is then put
+        back. The returned buffers are added to ``running``.
         """
         for _, at, tensor in self.running:
             for of, key in at:

@@ -106,7 +106,10 @@ def _header(tensors: Mapping[str, Tensor]) -> bytes:
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
-    """Return a byte view of the tensor's data, copying only a GPU, non-contiguous, or conjugate or negative view."""
+    """Return the tensor's data as bytes, without a copy if possible.
+
+    A copy is made if the tensor is on a GPU, is not contiguous, or is a lazily conjugated or negated view.
+    """
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.
     return np.from_dlpack(byte_view(plain)).data

@@ -323,7 +323,7 @@ def _named(root: Path) -> Iterator[tuple[int, int, Path]]:
 
 
 def _number(path: Path) -> tuple[int, int]:
-    """Return (step, n), where the checkpoint is the n-th save of that step."""
+    """Parse a checkpoint's folder name into (step, save number). The first save of a step has the number 1."""
     match = _NAME.fullmatch(path.name)
     assert match
     return int(match[1]), int(match[2] or 1)
@@ -334,5 +334,8 @@ _SEAL = re.compile(rb'\{"weft_checkpoint": (\d{1,9}), "crc32": "[0-9a-f]{8}",\n'
 
 
 def _seal(body: bytes, version: int = VERSION) -> bytes:
-    """Prefix ``body``, a JSON object without its opening brace, with the line that holds the version and checksum."""
+    """Return the contents of a manifest file: a first line with the version and checksum, followed by ``body``.
+
+    ``body`` is the manifest's JSON without its opening brace, which is part of the first line.
+    """
     return b'{"weft_checkpoint": %d, "crc32": "%08x",\n' % (version, zlib.crc32(body, version)) + body

@@ -88,7 +88,9 @@ class Trial:
     # -- batches
 
     def global_batch(self, own: Any, share: LocalBatch) -> Any:
-        """Start the next batch. In the single process, record the batch, and on a worker, return the recorded one.
+        """Start the next batch, and make sure that the workers use the same examples as the single process.
+
+        The single process records its batch, and a worker reads that recording.
 
         Args:
             own: This process's batch, as a list of examples or as the tensors passed to ``run.split``.
@@ -118,7 +120,11 @@ class Trial:
         return batch
 
     def collate(self, own: Any, share: LocalBatch, collate_fn: Callable[[Any], Any]) -> Any:
-        """Collate this worker's part of the single process's examples, so that both see the same augmentation."""
+        """Collate this worker's local batch from the examples that the single process recorded.
+
+        Reusing those examples gives both trials the same random augmentations. Without a recording, the examples in
+        ``own`` are collated instead.
+        """
         recorded = self.global_batch(own, share)
         is_replayed = type(recorded) is list and len(recorded) == share.total
         batch = collate_fn(recorded[share.start : share.stop] if is_replayed else own)

@@ -213,7 +213,7 @@ class AttributeState:
         return ["parts", type(value).__name__, changes, gone]
 
     def _encode_key(self, key: Any, path: str) -> list[Any]:
-        """Encode a dict key. A key that is a model tensor, or the ``id`` of one, is stored as the tensor's name."""
+        """Encode a dict key for a checkpoint. A model tensor, or its ``id``, is stored as the tensor's name."""
         if id(key) in self.own:
             return ["own", self.own[id(key)]]
         if type(key) is int and key in self.own:
@@ -324,14 +324,14 @@ def abbreviate_names(names: Sequence[str]) -> str:
 
 
 class SnapshotWalker:
-    """Takes snapshots of the objects reachable from an AttributeState's roots, and visits each object only once."""
+    """A helper that snapshots everything reachable from the task, model, optimizer and hooks, once per object."""
 
     def __init__(self, state: AttributeState) -> None:
         self.state = state
         self.seen = {id(thing): thing for thing in (*state.roots.values(), state.schedule)}
 
     def at_root(self, thing: Any) -> Snapshot:
-        """Take a snapshot of a root object.
+        """Take a snapshot of one of the objects where the search starts, such as the task or a module.
 
         For a module or optimizer, only the plain attributes are included, because its state_dict is saved separately.
         """
@@ -393,7 +393,11 @@ def fingerprint_state(state: Any) -> Any:
 
 
 def changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
-    """Yield the most deeply nested locations under ``at`` that differ between two snapshots."""
+    """Yield the locations of the values that changed between the snapshots ``was`` and ``now``.
+
+    ``at`` is the location of the object that both snapshots describe. For a container, the changed items are yielded
+    instead of the container itself.
+    """
     if was == now or now.kind == NO_STATE:
         return
     if now.parts and (was is None or was.parts is not None):

@@ -15,7 +15,10 @@ from weft.task import Task
 
 
 class MetricSchedule:
-    """A wrapper that steps a ReduceLROnPlateau once per evaluation, even if a failure repeats the evaluation."""
+    """A wrapper that steps a ReduceLROnPlateau after each evaluation.
+
+    An evaluation that is repeated while recovering from a failure does not step the scheduler again.
+    """
 
     def __init__(self, schedule: ReduceLROnPlateau, metric: str) -> None:
         self.schedule, self.metric = schedule, metric

@@ -1,4 +1,7 @@
-"""Optimizer state keyed by parameter name, so that it loads under another layout or parameter order."""
+"""Saving and loading of optimizer state by parameter name.
+
+Unlike torch's numeric indices, names stay valid if a resumed run orders or splits the parameters differently.
+"""
 
 from __future__ import annotations
 
@@ -146,12 +149,19 @@ LARGE = "as large as the parameter"
 
 
 def describe_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``state`` as plain data, with a placeholder for each tensor that has the parameter's shape."""
+    """Summarize one parameter's optimizer state so that it can be sent to other ranks.
+
+    Tensors with the parameter's shape are replaced by the placeholder ``LARGE``, and scalar tensors by their value and
+    dtype.
+    """
     return {key: LARGE if is_per_element(key, value) else plain(value) for key, value in state.items()}
 
 
 def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``state`` as plain data, with the shape and dtype in place of each non-scalar tensor."""
+    """Summarize one parameter's optimizer state, giving only the shape and dtype of each tensor.
+
+    Scalars such as the step count keep their values.
+    """
     return {
         key: {"shape": list(value.shape), "dtype": dtype_name(value)}
         if isinstance(value, torch.Tensor) and (value.dim() or key not in PER_PARAMETER)
