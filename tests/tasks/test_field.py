@@ -68,5 +68,5 @@ def test_pictures_that_are_none() -> None:
         def picture(self, model: nn.Module) -> Tensor:
             return torch.zeros(5)
 
-    with pytest.raises(TaskError, match=r"returned \(5,\)\. Return a tensor of shape"):
+    with pytest.raises(TaskError, match=r"returned a tensor of shape \(5,\)\. Return a tensor of shape"):
         picture_of(Wrong(), nn.Identity())

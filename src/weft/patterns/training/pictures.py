@@ -32,10 +32,12 @@ def emit_picture(ctx: Context, task: Task, model: nn.Module) -> None:
 def picture_of(task: Task, model: nn.Module) -> str:
     drawn = task.picture(model)
     if not isinstance(drawn, Tensor) or drawn.dim() not in (2, 3) or (drawn.dim() == 3 and drawn.shape[2] != 3):
-        got = tuple(drawn.shape) if isinstance(drawn, Tensor) else type(drawn).__name__
+        got = f"a value of type {type(drawn).__name__}"
+        if isinstance(drawn, Tensor):
+            got = f"a tensor of shape {tuple(drawn.shape)}"
         raise TaskError(
-            f"{type(task).__name__}.picture returned {got}. Return a tensor of shape (height, width), or (height, "
-            "width, 3) for color, with values from 0 to 1."
+            f"{type(task).__name__}.picture returned {got}. Return a tensor of shape (height, width) for grayscale or "
+            "(height, width, 3) for color, with values from 0 to 1."
         )
     step = -(-max(drawn.shape[:2]) // MAX_SIDE)
     pixels = drawn[::step, ::step].detach().cpu().float().nan_to_num().clamp(0, 1).mul(255).round().to(torch.uint8)
