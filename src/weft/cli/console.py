@@ -18,7 +18,7 @@ SIGPIPE_STATUS = 141  # the exit status that shells report for SIGPIPE
 
 
 class PipedConsole(SafeConsole):
-    """A console that ends the command when its pipe is closed, as in `weft run ... | head`.
+    """A console that ends the command when the program reading its output exits, as in `weft run ... | head`.
 
     If training is in progress, the run saves a checkpoint before it stops.
     """

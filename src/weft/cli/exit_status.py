@@ -103,10 +103,10 @@ def _follows() -> bool:
 
 
 def _report_error(error: WeftError) -> None:
-    """Print an error, normally once per run.
+    """Print an error to stderr, without repeating it for every rank under torchrun.
 
-    Under torchrun, all ranks often hit the same error, and torchrun kills them when the first one exits. Ranks other
-    than 0 therefore wait, and print their error only if they are still alive.
+    All ranks often hit the same error, and torchrun kills them when the first one exits. Ranks other than 0 therefore
+    wait, and print their error only if they are still alive.
     """
     from weft.clusters import rank_here
     from weft.report.terminal import render_error
@@ -119,7 +119,7 @@ def _report_error(error: WeftError) -> None:
 
 
 def _let_speak() -> None:
-    """Give rank 0 time to print its error, because torchrun kills it as soon as another rank exits."""
+    """Sleep so that rank 0 can print its error first. torchrun kills rank 0 as soon as another rank exits."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     time.sleep(RANK_0_GRACE_S)

@@ -29,9 +29,9 @@ class LaunchCommand(TyperCommand):
             raise
 
     def _with_default_steps(self, args: list[str]) -> list[str]:
-        """Add the default step count to a ``--check-equivalence`` that has no value.
+        """Return ``args`` with the default step count added to any ``--check-equivalence`` that has no value.
 
-        The script's arguments are unchanged.
+        Arguments after the script's name belong to the script, and are left unchanged.
         """
         takes_value = {flag for each in self.params if not getattr(each, "is_flag", True) for flag in each.opts}
         args, place = list(args), 0

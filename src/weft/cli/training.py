@@ -230,7 +230,10 @@ def probe(
 def _open(
     task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
 ) -> tuple[Any, Any]:
-    """Open the cluster and build the config. The cluster starts first, so that it imports torch in the meantime."""
+    """Return a cluster session and the run's config.
+
+    The session is opened first, so that its process can import torch while the config is being built.
+    """
     from weft.clusters import PRELOAD, pick_cluster
     from weft.settings.options import parse_assignments
     from weft.tasks import check_file

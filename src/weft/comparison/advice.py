@@ -107,7 +107,10 @@ def describe_missed_goal(rows: Sequence[Row], goal: Goal) -> str:
 
 
 def reason(first: Contender, second: Contender) -> str:
-    """Explain in one sentence why ``first`` beat ``second``, by comparing their throughput and examples needed."""
+    """Explain in one sentence why ``first`` reached the goal before ``second``.
+
+    The explanation compares their throughput and the number of examples that each needed.
+    """
     name, other = first.row.entry, second.row.entry
     fewer = second.examples / first.examples if first.examples else 1.0
     speedup = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)

@@ -45,9 +45,10 @@ def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> 
 
 
 def add_own_measurements(found: Comparison, trials: Trials, network: str | None) -> Comparison:
-    """Attach the times measured under ``--network`` to the predictions for the same link speed and worker count.
+    """Return a copy of ``found`` in which the predictions for the ``--network`` speed include the measured times.
 
-    Return ``found`` unchanged if the network was not limited.
+    Only the predictions for the comparison's own worker count are updated. ``found`` is returned unchanged if the
+    network was not rate-limited.
     """
     if network is None or found.goal is None:
         return found
@@ -69,7 +70,7 @@ def _add_measurements(found: Comparison, mbit: float, measured: Mapping[str, flo
 
 
 def steps_of(forecast: Forecast) -> int:
-    """Return the number of global batches to train on when checking ``forecast``, at most those of a full trial."""
+    """Return the number of steps for the short run that checks ``forecast``. It never exceeds a full trial."""
     plan, config = forecast.prepared.plan, forecast.config
     updates_per_s = forecast.examples / plan.batch / forecast.seconds(config.workers, MBIT)
     updates = max(MIN_SYNCS * plan.period, math.ceil(MIN_CHECK_S * updates_per_s))

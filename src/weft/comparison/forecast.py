@@ -106,7 +106,7 @@ class Forecast:
 
 
 def busiest(links: Sequence[LinkPlan]) -> Iterator[int]:
-    """Yield the bytes per step of the busiest link in each group."""
+    """Yield, for each process group, the bytes per step on its busiest link."""
     for group in {link.group for link in links}:
         yield max(link.bytes_per_step for link in links if link.group == group)
 
@@ -118,9 +118,9 @@ def compute_fraction(time: dict[str, float]) -> float:
 def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> dict[str, float]:
     """Return the number of training examples that each entry needs to reach the goal.
 
-    An entry that missed the goal is left out, unless it is in ``exact`` and trained on too few examples. In that case,
-    it is assumed to need as many as the best entry in ``exact``, or as the best entry overall if no entry in ``exact``
-    reached the goal.
+    Entries that missed the goal are normally left out. The exception is an entry in ``exact`` whose run was too short
+    to reach it. Such an entry is assumed to need as many examples as the best entry in ``exact``, or as the best entry
+    overall if none in ``exact`` reached the goal.
 
     If only one of several entries remains, the result is empty, because that entry would win every prediction.
 
@@ -140,7 +140,7 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
 
 
 def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, Forecast]:
-    """Return a forecast for each entry that can be predicted."""
+    """Return a ``Forecast`` for each entry for which the number of examples needed to reach the goal is known."""
     rows = [row for row in rows if row.trials]
     exact = [entry for entry, run in prepared.items() if not run.pattern.why_not_equivalent(run.facts, run.total_steps)]
     needed = examples_needed(rows, exact, goal)

@@ -77,7 +77,7 @@ def derive_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
 
 
 def _gains(rows: Sequence[Row], goal: Goal) -> list[list[float]]:
-    """Return one list per trial, with the improvement of each later evaluation over the first.
+    """Return, for each trial, how much the goal's metric had improved at each evaluation since the first one.
 
     Trials with fewer than two evaluations are left out.
     """
@@ -86,13 +86,16 @@ def _gains(rows: Sequence[Row], goal: Goal) -> list[list[float]]:
 
 
 def is_meaningless(rows: Sequence[Row], goal: Goal) -> bool:
-    """Return True if ``goal`` is the default goal and no trial improved on its first evaluation."""
+    """Return True if the goal was chosen automatically and no trial got better after its first evaluation.
+
+    The time to reach such a goal says nothing about how fast a pattern learns.
+    """
     gains = _gains(rows, goal)
     return not goal.asked and bool(gains) and all(max(each) <= 0 for each in gains)
 
 
 def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
-    """Return warnings if the metric got worse, or if the times to the goal do not measure learning."""
+    """Return warnings if the metric got worse or never improved, or if every trial met the goal right away."""
     if goal is None:
         return []
     warnings, gains = [], _gains(rows, goal)

@@ -59,8 +59,6 @@ def render(found: Comparison) -> str:
 
 
 class PageSection(NamedTuple):
-    """A section of the page."""
-
     key: str
     title: str
     body: Markup

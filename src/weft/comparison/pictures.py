@@ -86,7 +86,7 @@ def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Lin
 
 
 def _median_line(row: Row, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
-    """Return the median curve of the row's runs, computed per evaluation."""
+    """Return a chart line through the median of the row's runs at each evaluation."""
     lines = [_line(trial, metric, x_of) for trial in row.trials]
     xs = [median(x for x in at if x is not None) for at in zip_longest(*(line.xs for line in lines))]
     ys = [Spread.of(y for y in at if y is not None).middle for at in zip_longest(*(line.ys for line in lines))]

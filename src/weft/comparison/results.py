@@ -44,12 +44,15 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return Spread.of(trial.at_end(metric) for trial in self.trials)
 
     def curves(self, metric: str) -> list[list[float]]:
-        """Return the finite values of ``metric`` in each trial that has any."""
+        """Return one list per trial with the values of ``metric`` at its evaluations.
+
+        Non-finite values are left out, and so are trials without any finite value.
+        """
         values = ([e.metrics[metric] for e in t.evaluations if metric in e.metrics] for t in self.trials)
         return [curve for curve in values if curve]
 
     def best(self, goal: Goal) -> Spread:
-        """Return the median, minimum and maximum over the trials of the best value that the goal's metric reached."""
+        """Find each trial's best value of the goal's metric, and return the median, minimum and maximum of those."""
         return Spread.of(map(max if goal.direction == "max" else min, self.curves(goal.metric)))
 
     def seconds_to(self, goal: Goal) -> Spread:
@@ -141,7 +144,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return next(row for row in self.rows if row.entry == entry)
 
     def fates(self) -> list[tuple[str, list[str]]]:
-        """Group the entries by what happens to their run when a process fails."""
+        """Group the entries by how their pattern handles a process failure. Return (description, entries) pairs."""
         alike: dict[str, list[str]] = {}
         for row in self.rows:
             if row.trials:

@@ -145,7 +145,10 @@ def time_to_goal(row: Row, goal: Goal) -> str:
 
 
 def with_spread(spread: Spread) -> str:
-    """Format the median time with half the range of the runs, as in "2.1 s ±8%"."""
+    """Format the median time and its variation across runs, as in "2.1 s ±8%".
+
+    The percentage is half the difference between the slowest and fastest run, relative to the median.
+    """
     if not math.isfinite(spread.middle):
         return "not reached"
     half = (spread.high - spread.low) / 2 / spread.middle if spread.middle else 0.0

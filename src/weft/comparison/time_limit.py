@@ -33,7 +33,10 @@ def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slow
 
 
 def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
-    """Return True if ``should_stop`` is True for the run saved in ``path``. Such a run need not be repeated."""
+    """Return True if the run in ``path`` is already so far behind that ``should_stop`` would stop it.
+
+    A resumed comparison uses this to avoid repeating a run that was stopped early.
+    """
     if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
         return False
     reader = TrialReader()
@@ -72,6 +75,6 @@ class TimeLimit(Progress):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exc: object) -> bool:
-        """Suppress the ``Interrupted`` error that stopping the run raises, unless the user also pressed Ctrl-C."""
+        """Suppress the ``Interrupted`` error if this observer stopped the run and the user did not press Ctrl-C."""
         self.interrupts.count -= self.is_exceeded
         return kind is Interrupted and self.is_exceeded and not self.interrupts.count

@@ -156,7 +156,7 @@ class Trials:
             raise self.first_error
 
     def is_eliminated(self, entry: Entry) -> bool:
-        """Return True if the entry skips further rounds, because it failed or was far behind."""
+        """Return True if the entry should be left out of further rounds, because it failed or was far behind."""
         trials = self.trials[entry.text]
         is_behind = bool(trials) and all(t.stopped or self._is_far_behind(t, self._rows()) for t in trials)
         return entry.text in self.failures or is_behind
@@ -206,11 +206,11 @@ class Trials:
         self.watcher.on_trial(entry.text, trial)
 
     def find_length(self, entry: Entry, first: Path) -> None:
-        """Choose the number of steps for which ``entry`` trains as long as the time budget allows.
+        """Choose the number of steps that makes a run of ``entry`` last as long as the time budget.
 
         ``first`` is the folder of the entry's first run. If that run has already finished, its step count is reused.
-        Otherwise, the count is estimated from short runs and tried in ``first``. If that run misses the budget, it is
-        deleted and the count is corrected.
+        Otherwise, the count is estimated from short runs and tested with a full run in ``first``. If that run is much
+        too long or too short, it is deleted and the count is corrected.
         """
         if is_done(first) and (steps := RunFolder.open(first).config().steps):
             self.set_length(entry, steps)

@@ -42,7 +42,13 @@ LEAVE_S = 30.0  # added to the timeout, so that a leaving worker can finish its 
 
 @dataclass(frozen=True)
 class Stay:
-    """The result of ``weft.join``. ``ended`` is True if the worker stayed to the end, and False if it left early."""
+    """The result of ``weft.join``.
+
+    Attributes:
+        member: The number that the run assigned to this worker.
+        run: The name of the run.
+        ended: True if the worker stayed until the run ended, and False if the user made it leave early.
+    """
 
     member: int
     run: str
@@ -115,7 +121,10 @@ class JoinRedirector:
         self.run_address = ""
 
     def open(self, to_run: Pipe, place: Admission) -> None:
-        """Start listening if the run's workers are peers, as in gossip."""
+        """Start listening for join requests if the run's workers are peers, as in gossip. Otherwise do nothing.
+
+        Raises Incompatible if ``join_at`` was given for a run whose workers are not peers.
+        """
         config, has_peers = place.job.config, place.link.open_from is not None
         if self.at is not None and not has_peers:
             raise Incompatible(

@@ -40,7 +40,10 @@ _run_counter = itertools.count(1)  # numbers a program's runs, which a restarted
 
 
 def this_launch(agents: tuple[str, ...] = ()) -> Launch:
-    """Return the ``Launch`` that identifies this program's next run. ``agents`` are the IDs of torchrun's agents."""
+    """Return a ``Launch`` record for the run that this program is about to start or resume.
+
+    A restarted job uses the record to recognize its own run. ``agents`` holds the IDs of torchrun's agents.
+    """
     return launched_by(os.environ, agents, next(_run_counter))
 
 
@@ -51,7 +54,10 @@ def start(
     run_dir: str | Path | None = None,
     interrupts: Interrupts | None = None,
 ) -> RunResult:
-    """Start a new run and return its result. If an outer launcher restarted the job, resume its run instead."""
+    """Start a new run and return its result.
+
+    If torchrun or a scheduler restarted this job, the run that the job had already started is resumed instead.
+    """
     launch = this_launch()
     request = fingerprint("run", config, str(run_dir or ""))
 
@@ -78,7 +84,7 @@ def start(
 def continue_restarted_job(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
-    """Resume the run that a restarted job had started, or return its result if it had already finished."""
+    """Resume the run that this job started before it was restarted, or return its result if it has finished."""
     if (found := folder.result()) is not None:
         result = RunResult.from_json(found)
         figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
@@ -148,7 +154,7 @@ def continue_run(
     around: ProcessEnvironment,
     notes: Sequence[str] = (),
 ) -> RunResult:
-    """Continue an existing run, with the working directory and hash seed given by ``around``."""
+    """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``around``."""
     if around.folder not in ("", here()):
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.restore_environment(around)]
@@ -164,9 +170,10 @@ def lead_or_follow(
     kind: type[T],
     interrupts: Interrupts | None = None,
 ) -> T:
-    """Call ``lead`` in the leading process, and follow that process's commands in all others.
+    """Call ``lead`` in one process, even if an external launcher such as torchrun started this program many times.
 
-    Every process returns the result of ``lead``, which has the type ``kind``, or raises its error.
+    The other processes carry out the commands of the leading process until it is done. Every process then returns the
+    result of ``lead``, which has the type ``kind``, or raises its error.
     """
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)

@@ -16,9 +16,10 @@ from weft.version import __version__
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
-    """Summarize ``command`` (such as "run" or "resume"), its settings and the code versions as strings.
+    """Return a dict of strings that separately started processes compare to check that they run the same job.
 
-    Source files are identified by content, because their paths may differ between hosts.
+    It holds ``command`` (such as "run" or "resume"), the settings and the code versions. Source files are identified by
+    a hash of their content, because their paths may differ between hosts.
     """
     settings = {
         name: repr(value) for name, value in msgspec.to_builtins(config, enc_hook=str).items() if name != "task"
@@ -45,7 +46,10 @@ def _source(task: TaskRef) -> Path | None:
 
 
 def _find(module: str) -> Path | None:
-    """Locate a module without importing its packages, which might import torch or run the user's program."""
+    """Return the source file of the module with the dotted name ``module``, or None if it is not found.
+
+    Parent packages are not imported, because that might import torch or run the user's program.
+    """
     path, spec = None, None
     for part in module.split("."):
         # looking up a namespace package by its full name would require importing its parent

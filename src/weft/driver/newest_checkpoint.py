@@ -61,7 +61,11 @@ def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
 
 
 def resume_notes(found: NewestCheckpoint, config: Config) -> list[str]:
-    """Return a plan note on a change of pattern or worker count, including any state that is dropped."""
+    """Return a note for the plan if the run resumes with a different pattern or number of workers.
+
+    The note also describes any checkpoint state that has to be dropped. The list is empty if there is nothing to
+    report.
+    """
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
     lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]

@@ -65,10 +65,10 @@ def make_config(
 
 
 def with_elastic_defaults(config: Config) -> Config:
-    """Fill in the pattern's default options for an elastic run.
+    """Return ``config`` with the pattern's defaults for an elastic run filled in, if ``max_workers`` is set.
 
-    By default, a batch is split into ``max_workers`` local batches, so that results do not depend on which workers
-    join.
+    By default, each global batch is split into ``max_workers`` local batches, so that the result does not depend on how
+    many workers are present.
     """
     pattern = registry.build(config.pattern, {})
     room = pattern.recovery.elastic_options(max(config.workers, config.max_workers)) if config.max_workers else {}

@@ -16,9 +16,10 @@ MAY_CHANGE = ("weft", "torch", "python", "task source")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
-    """Return the fingerprint ``request`` without the entries that may change when the job is restarted.
+    """Return the settings by which a restarted job recognizes the run that it started earlier.
 
-    For a task instance, the program's command-line arguments are added.
+    These are the entries of the fingerprint ``request``, except those that may change across a restart, such as code
+    versions. If the task was passed as an instance, the program's command-line arguments are included too.
     """
     command = {name: value for name, value in request.items() if name not in MAY_CHANGE}
     if config.cluster == "torchrun":  # the worker count changes as hosts join and leave
@@ -55,9 +56,10 @@ def find_run_folder(
 
 
 def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
-    """Yield the folders to try for a run, without end.
+    """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
 
-    A requeued job tries existing run folders first, because it does not know the timestamp in its folder's name.
+    For a requeued job, existing runs of the same task and pattern come first, because the job does not know the
+    timestamp in the name of its earlier folder.
     """
     if now.requeued:
         yield from (p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern}-*")) if RunFolder.holds_run(p))
@@ -66,11 +68,11 @@ def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
 
 
 def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
-    """Check whether the run in ``path`` was started by this job with this command.
+    """Describe how the existing run in ``path`` differs from the one that this job wants to start.
 
     Returns:
-        None if it was, "" if a different job started it, or a description of the differences if this job started it
-        with a different command.
+        None if this job started that run with the same command, so that it can be resumed. An empty string if another
+        job started it. Otherwise, a description of the settings that differ.
     """
     before = origin.begun_by
     if before is None or not now.is_restart_of(before, finished=RunFolder(path).result() is not None):

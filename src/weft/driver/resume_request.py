@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 
 def cluster_to_resume_on(config: Config, cluster: str | None) -> Cluster:
-    """Return the cluster to resume on, which is ``cluster`` if given, and otherwise usually the run's original one.
+    """Return the cluster on which to resume a run.
 
-    If the run was started under torchrun or is being resumed under it, the default is detected from the environment.
+    An explicit ``cluster`` takes precedence. Otherwise, the run's original cluster is used, unless the run was started
+    or is being resumed under torchrun. In that case, the cluster is detected from the environment.
     """
     if cluster is None and (config.cluster == "torchrun" or under_torchrun()):
         return pick_cluster("auto")

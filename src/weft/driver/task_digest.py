@@ -18,7 +18,10 @@ MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE
 
 
 def code_of(task: Task | str) -> str:
-    """Return a digest of the file or class that defines ``task``, or "" for a built-in name or unavailable source."""
+    """Return a hash of the source code of ``task``: its class for an instance, or its file for a name.
+
+    The result is an empty string for the name of a built-in task, or if the source cannot be read.
+    """
     try:
         if not isinstance(task, str):
             text = inspect.getsource(type(task))
@@ -32,9 +35,9 @@ def code_of(task: Task | str) -> str:
 
 
 def _file_of(task: str) -> Path | None:
-    """Return the source file of "path/to/file.py" or "package.module", with or without ":Class".
+    """Return the source file of a task given by name, without importing it.
 
-    The task is not imported.
+    The name is a file path or a dotted module name, optionally followed by a colon and a class name.
     """
     from weft.task_loading.task_source import source_of
 

@@ -68,7 +68,10 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
 
 
 def best_of(folder: RunFolder) -> Best | None:
-    """Return the best evaluation recorded in the latest readable manifest, or None."""
+    """Return the run's best evaluation so far, or None if it has none.
+
+    The record is read from the latest checkpoint whose manifest is intact.
+    """
     for path in reversed(checkpoint.list_checkpoints(folder.checkpoints)):
         with contextlib.suppress(CheckpointError):
             return Scores.saved_in(checkpoint.read_manifest(path).meta).best

@@ -55,7 +55,10 @@ def explains_unknown_arguments(function: Callable[P, T]) -> Callable[P, T]:
 
 
 class _Call:
-    """A call of a public function. ``arguments`` maps each of its parameters to the value in this call."""
+    """A call of a public function with unknown keyword arguments, for which ``advice`` suggests a fix.
+
+    ``arguments`` maps each parameter of the function to its value in this call.
+    """
 
     def __init__(self, function: str, arguments: Mapping[str, Any]) -> None:
         self.function, self.arguments = function, arguments

@@ -83,7 +83,10 @@ def make_axis(
     rounded: bool = False,
     log_from: float = LOG_FROM,
 ) -> Axis:
-    """Return an axis that covers all finite values, with round ticks. If ``rounded``, a linear axis ends on ticks."""
+    """Return an axis that covers all finite ``values``, with ticks at round numbers.
+
+    If ``rounded`` is True, a linear axis is extended to the nearest tick at both ends.
+    """
     finite = [v for v in values if abs(v) < LIMIT]
     low, high = min(finite, default=0.0), max(finite, default=1.0)
     positive = min((v for v in finite if v > 1 / LIMIT), default=0.0)
@@ -302,7 +305,7 @@ def _cut(line: Line, end: float) -> Line:
 
 
 def _at_edge(flag: Flag, line: Line, end: float) -> Flag:
-    """Move a flag whose point lies beyond ``end`` to where its line leaves the chart."""
+    """If the point that ``flag`` labels lies beyond x = ``end``, move it to where its line leaves the chart."""
     if flag.x <= end:
         return flag
     return replace(flag, x=end, y=line.ys[-1] if line.ys else flag.y, text=f"{flag.text} →")
@@ -334,7 +337,7 @@ def _dots(line: Line, x_axis: Axis, y_axis: Axis, colour: str) -> Markup:
 
 
 def _poles(flags: Sequence[Flag], x_axis: Axis, y_axis: Axis) -> list[Markup]:
-    """Draw each flag's pole from the top of the chart down to a dot at its point."""
+    """Draw a vertical line for each flag, from the top of the chart down to a dot at the point that it labels."""
     out = []
     for flag in flags:
         x, y = f"{x_axis.place(flag.x) * WIDTH:.1f}", f"{_y(y_axis.place(flag.y)):.1f}"
@@ -372,14 +375,16 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
 
 
 def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int, bool]]:
-    """Arrange the labels of flags in rows, so that they do not overlap and, where possible, no pole crosses a label.
+    """Arrange the labels above a chart in rows, so that they do not overlap.
+
+    A vertical line connects each label to its data point. Where possible, these lines do not cross other labels.
 
     Args:
-        places: The x position of each flag's pole, as a fraction of the chart's width.
+        places: The x position of each label's vertical line, as a fraction of the chart's width.
         widths: The width of each label, in the same unit.
 
     Returns:
-        A (row, flipped) pair per label. Row 0 is at the top. A flipped label is drawn to the left of its pole, because
+        A (row, flipped) pair per label. Row 0 is at the top. A flipped label is drawn to the left of its line, because
         it does not fit on the right.
     """
     flips = [place + width > 1 and place > 1 - place for place, width in zip(places, widths)]

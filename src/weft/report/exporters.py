@@ -47,7 +47,7 @@ class Observer(Protocol):
         return None
 
     def on_idle(self) -> None:
-        """Called periodically while no events arrive."""
+        """Called periodically, about ten times per second during training, even if no events arrive."""
         return None
 
 
@@ -64,7 +64,7 @@ class OnlyWarnings(Silent):
 
 
 def _caller_stacklevel() -> int:
-    """Return the ``stacklevel`` of the first caller outside Weft, counted from ``on_event``."""
+    """Return the ``stacklevel`` that makes ``warnings.warn`` attribute a warning to the first caller outside Weft."""
     frame, level = sys._getframe(1), 1
     while frame.f_back is not None and Path(frame.f_code.co_filename).is_relative_to(PACKAGE):
         frame, level = frame.f_back, level + 1

@@ -55,7 +55,7 @@ def format_share(share: float) -> str:
 
 
 def format_view(values: Mapping[str, Any]) -> str:
-    """Describe a "view" event, which reports the peers or servers that training continues with."""
+    """Describe a "view" event, which reports the peers or servers that take part after a change in membership."""
     if "members" in values:
         new = f" (new: {format_members('peer', values['new'])})" if values["new"] else ""
         return f"training continues with {format_members('peer', values['members'])}{new} from their averaged model"
@@ -85,7 +85,10 @@ def format_members(role: str, members: Iterable[int]) -> str:
 
 
 def _scale(value: float, units: list[str]) -> tuple[float, str]:
-    """Round to three digits and then choose the unit, so that 999,700 bytes become 1 MB rather than 1000 kB."""
+    """Return ``value`` scaled to a suitable unit and rounded to three significant digits, and that unit.
+
+    Rounding comes first, so that 999,700 bytes become 1 MB rather than 1000 kB.
+    """
     value = float(f"{value:.3g}")
     last = len(units) - 1
     for unit in units[:last]:

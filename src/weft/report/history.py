@@ -1,6 +1,6 @@
 """The data for a run's HTML report, collected in one pass over its events.
 
-Times count only while the run is active. The gap between the end of one launch and its resume is left out.
+Times count only while the run is active, so the time between stopping a run and resuming it is left out.
 """
 
 from __future__ import annotations

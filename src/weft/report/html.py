@@ -91,8 +91,6 @@ def events_of(folder: RunFolder) -> Iterable[Event]:
 
 
 class PageSection(NamedTuple):
-    """A section of the page."""
-
     key: str
     title: str
     body: Markup

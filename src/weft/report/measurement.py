@@ -43,7 +43,8 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class Evaluation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One evaluation on the validation set.
 
-    ``seconds`` is the training time so far, and ``bytes`` is the total that all processes have sent.
+    ``examples``, ``seconds`` and ``bytes`` are totals up to this evaluation: the examples trained on, the training
+    time, and the bytes sent by all processes.
     """
 
     step: int

@@ -72,7 +72,10 @@ class Curve:
                 self.stretch *= 2
 
     def truncate(self, length: int) -> None:
-        """Discard everything after the first ``length`` values. A bin that loses only some values keeps its mean."""
+        """Discard everything after the first ``length`` values.
+
+        If the cut falls inside a bin, that bin keeps its old mean, because the individual values are no longer known.
+        """
         full, rest = divmod(length, self.stretch)
         if full < len(self._means):
             self._sum, self._count = self._means[full] * rest, rest

@@ -90,7 +90,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
 
 
 def _member_facts(plan: Plan) -> list[tuple[str, str]]:
-    """Return one row for each group of processes with the same role and work."""
+    """Return the plan's rows about processes. Processes with the same role, device and workload share a row."""
     alike = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
         (
@@ -342,7 +342,10 @@ def print_unwrapped(line: Text, console: Console) -> None:
 
 
 class Printout:
-    """A printer for a task's output before the live view starts. In a terminal, progress bars are redrawn in place."""
+    """An observer that prints a task's output before the live view starts.
+
+    In a terminal, the task's progress bars are redrawn in place.
+    """
 
     def __init__(self, console: Console) -> None:
         self._console, self._lines = console, LineBuffer()
@@ -390,7 +393,7 @@ class _MemberShares:
 
 
 def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> RenderableType:
-    """Render the summary of an ended run. ``result`` is its result.json, where each metric is a top-level key."""
+    """Render the summary shown when a run ends. ``result`` is the content of the run's result.json."""
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
@@ -445,7 +448,11 @@ def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _note(name: str, value: float, loss: float) -> str:
-    """Format a reference value that the task reports. For a baseline loss or entropy, add its gap to ``loss``."""
+    """Format a statistic from ``Task.notes``.
+
+    If ``name`` contains "loss" or "entropy", the value is treated as a baseline, and the text says how far ``loss`` is
+    below or above it.
+    """
     text = f"{name} {value:.4g}"
     if "entropy" not in name and "loss" not in name:
         return text
@@ -495,7 +502,11 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """Suggest the next command: resume an unfinished run, or else export its best model or write its report."""
+    """Return the command to suggest after a run.
+
+    This is `weft resume` for an unfinished run, `weft export` if a best checkpoint was kept, and `weft report`
+    otherwise.
+    """
     run = Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)

@@ -64,7 +64,10 @@ def read_header(path: Path) -> Header | None:
 
 
 def read_spans(path: Path) -> Iterator[list[Span]]:
-    """Yield batches of spans in the order they ended. A truncated last line from a killed writer is skipped."""
+    """Yield the spans in a span file in batches, in the order in which they ended.
+
+    If the writing process was killed in the middle of the last line, that line is skipped.
+    """
     return read_json_lines(path, list[Span], skip=1)
 
 
@@ -167,7 +170,7 @@ def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Ite
 
 
 def _event_records(event: Event, ts: float, numbers: Mapping[tuple[str, int], int]) -> Iterator[dict[str, Any]]:
-    """Convert a "usage" event to counters, and a notable event to an instant marker."""
+    """Convert an event to trace records: counters for a "usage" event, or a marker for the kinds in ``MARKED``."""
     number = numbers.get((event.role, event.member), 0)
     if event.kind == "usage":
         for key, value in event.values.items():

@@ -54,7 +54,7 @@ class LabeledRows:
 
 
 class Progress:
-    """A progress bar that fills the width left by its caption."""
+    """A progress bar with a step count and a caption. The bar takes up the remaining width of the line."""
 
     def __init__(self, step: int, steps: int, caption: str) -> None:
         self.step, self.steps, self.caption = step, steps, caption

@@ -225,7 +225,7 @@ def split_items(text: str) -> list[str]:
 
 
 def _infer_type(value: Any, annotation: Any) -> Any:
-    """Parse a command-line string whose annotation is too broad for pydantic to convert it.
+    """Infer the type of a command-line value from its text if the option's annotation does not determine it.
 
     This applies to ``Any``, to containers without an item type, and to unions that include ``str``.
     """
@@ -246,7 +246,7 @@ def _infer_type(value: Any, annotation: Any) -> Any:
 
 
 def _from_text(value: Any, annotation: Any) -> Any:
-    """Convert the command-line spellings of None ("none") and of lists ("64,32" or "[64, 32]")."""
+    """Convert the string "none" to None, and "64,32" or "[64, 32]" to a list, if ``annotation`` accepts that type."""
     if not isinstance(value, str):
         return value
     kinds = typing.get_args(annotation) if _is_union(annotation) else (annotation,)

@@ -117,9 +117,9 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return int(self.request.settings.get("seed", 0))
 
     def arguments(self, params: Mapping[str, Value], repeat: int = 0) -> RunArguments:
-        """Return the run arguments for the hyperparameters ``params``.
+        """Return the arguments of a run with the hyperparameters ``params``.
 
-        The run's seed is the study's plus ``repeat``.
+        ``repeat`` is added to the study's seed, so that a trial can be repeated with different seeds.
         """
         request = self.request
 

@@ -45,9 +45,10 @@ def importance_caveat(ranking: Sequence[Trial]) -> str:
 
 
 def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:
-    """Group the trials by their value for ``dimension``, and return each group's positions in ``ranking``.
+    """Group the trials by their value for the hyperparameter ``dimension``, and return the ranks in each group.
 
-    The values of a range are binned by quantile. Trials that do not use the setting are left out.
+    A trial's rank is its index in ``ranking``. Values from a numeric range are binned by quantile. Trials that do not
+    use the hyperparameter are left out.
     """
     values = {rank: t.params[dimension.name] for rank, t in enumerate(ranking) if dimension.name in t.params}
     if values and not dimension.choices:

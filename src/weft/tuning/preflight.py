@@ -93,7 +93,10 @@ def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
 
 
 def _check_values(definition: Definition, task_class: type | None, session: Session) -> None:
-    """Raise ConfigError if a choice or an end of a range is invalid in every combination that is tried."""
+    """Check that every choice and both ends of every range in the search space can be used.
+
+    Each value is tried in a few combinations with the other settings. Raise ConfigError if all of them are invalid.
+    """
     groups: list[list[TaskRef]] = []
     for dimension in definition.space:
         for value in dimension.extremes:
@@ -111,7 +114,10 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
 
 
 def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
-    """Return the task's metrics and their directions, from the first point for which a run can be planned."""
+    """Return a dict that maps each of the task's metrics to the direction in which it improves.
+
+    The metrics are found by planning a run with the first combination of hyperparameters that works.
+    """
     errors: list[WeftError] = []
     for point in _points(definition.space, {}):
         try:
@@ -133,7 +139,10 @@ def tell_options(seat: ProcessHandle) -> None:
 
 
 def build_tasks(seat: ProcessHandle) -> None:
-    """Check that at least one task of each group can be built."""
+    """Raise ConfigError if none of the task configurations in one of the payload's groups can be instantiated.
+
+    Each group holds the configurations that are tried for one value in the search space.
+    """
     for group in msgspec.convert(seat.spec.payload["groups"], list[list[TaskRef]], strict=False):
         for task in reversed(group):
             try:

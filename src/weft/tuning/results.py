@@ -97,15 +97,15 @@ class Study:
         return [each for each in self.trials if each.repeat_of == trial.number and each.ended]
 
     def over_seeds(self, trial: Trial, metric: str) -> list[float]:
-        """Return the final value of ``metric`` for each seed with which the trial's settings finished training."""
+        """Return the final values of ``metric`` from ``trial`` and its reruns with other seeds, if they finished."""
         return [each.metrics[metric] for each in (trial, *self.repeats(trial)) if each.state == "finished"]
 
     @cached_property
     def finalists(self) -> dict[int, dict[str, float]]:
         """The metrics of the candidates for best trial, keyed by trial number and ordered from best to worst.
 
-        The candidates are the trials that finished with the largest number of seeds. The metrics that are goals are
-        averaged over those seeds.
+        If some trials were rerun with other seeds, only those with the most finished runs are candidates, and their
+        goal metrics are averaged over the seeds. Otherwise, every finished trial is a candidate.
         """
         goals = self.definition.goals
         seeds = {t.number: len(self.over_seeds(t, goals[0].metric)) for t in self.searched if t.state == "finished"}

@@ -182,7 +182,10 @@ class Search:
                 self._save(trial)
 
     def _revive_pruned(self, failed: Trial) -> None:
-        """Reconsider the pruned trials in the bracket of ``failed``, and resume those that now make the cut."""
+        """Reconsider the pruned trials in the same bracket as the trial ``failed``.
+
+        The failure frees a place in the ranking, so a pruned trial may now be good enough to be resumed.
+        """
         searched, untold = self._searched, self.storage.unreported_trials()
         for trial in halving.bracket_of(failed, searched):
             may_go_on = trial.state == "pruned" and trial.number in untold
@@ -204,7 +207,10 @@ class Search:
     # -- starting trials
 
     def _start_more(self) -> None:
-        """Start trials strictly in order, so that small trials cannot starve a large one."""
+        """Start as many trials as the free cores and GPUs allow.
+
+        Trials start strictly in order, so that small trials cannot starve one that needs more resources.
+        """
         candidates = self._candidates()
         while self.error is None and not self.resources.is_full(taken := [r.allocation for r in self.running.values()]):
             if self._is_hopeless():
@@ -227,7 +233,10 @@ class Search:
         return any(trial.state == "running" for trial in self.trials[: self._failed_before + MAX_INITIAL_FAILURES])
 
     def _candidates(self) -> Iterator[Trial]:
-        """Yield the trials that can continue, and then new ones. A new trial is added to the study as it is yielded."""
+        """Yield the trials to start next: first the waiting trials that may continue, and then new ones.
+
+        Each new trial is added to the study just before it is yielded.
+        """
         yield from self._waiting("run")
         while len(searched := self._searched) < self.total:
             yield self._add(Trial(number=len(self.trials), params=propose(self.definition, searched)))

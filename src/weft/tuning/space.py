@@ -184,7 +184,10 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
 
 
 def _typed(text: str, kinds: Collection[str]) -> Value:
-    """Convert a choice to a number, a bool or None if the option's types allow that. Otherwise, return the text."""
+    """Convert a choice from text to a number, a bool or None, if one of the option's types (``kinds``) allows it.
+
+    Otherwise, the text is returned unchanged.
+    """
     if text.lower() == "none" and "none" in kinds:
         return None
     if "Any" in kinds or "object" in kinds:

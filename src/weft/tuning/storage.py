@@ -106,7 +106,7 @@ class Storage:
             return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
     def unreported_trials(self) -> set[int]:
-        """Return the numbers of the trials that can still change, because Optuna has no final state for them."""
+        """Return the numbers of the trials whose final state has not been reported to Optuna yet."""
         with self._explained():
             return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
 

@@ -53,9 +53,10 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
 
 
 def needs_its_workers(pattern: Pattern, config: Config) -> bool:
-    """Return True if the worker count matters for more than speed.
+    """Return True if using fewer workers would change more than the speed of the run.
 
-    That is the case for partitioned data, elastic runs, robust aggregation, and tests such as fault injection.
+    That is the case for federated or partitioned data, elastic runs, robust aggregation, simulated attacks, injected
+    faults and the equivalence check.
     """
     has_own_data = pattern.workload.num_clients is not None or config.partition != "shuffle"
     outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
@@ -86,7 +87,7 @@ def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
 
 
 def dropped_options(pattern: Pattern, config: Config) -> list[str]:
-    """Return the options that the user set and that do not apply to a single process or another pattern."""
+    """Return the user's ``-o`` options that must be removed to switch to a single process or another pattern."""
     changed = [field.name for field in dataclasses.fields(pattern) if getattr(pattern, field.name) != default_of(field)]
     return [f"-o {name}" for name in changed if name in config.pattern_options and name not in KEPT_OPTIONS]
 

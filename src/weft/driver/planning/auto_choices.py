@@ -122,7 +122,8 @@ def measure(
 class Resolved:
     """A run's config, facts and pattern after its "auto" settings were resolved.
 
-    ``choice`` is the plan's line about the codec, if any. ``news`` holds new measurements for the event log.
+    ``choice`` describes the chosen compression codec for the plan, and is empty if none had to be chosen. ``news``
+    holds any new measurements, to be written to the event log.
     """
 
     config: Config
@@ -138,10 +139,11 @@ class Resolved:
 def resolve(
     config: Config, facts: Facts, pattern: Pattern, link: LinkSpec, session: Session, observer: Observer
 ) -> Resolved:
-    """Resolve the "auto" settings that need measurements, reusing the recorded ones where they still apply.
+    """Resolve the "auto" settings that need measurements, reusing saved measurements where they still apply.
 
-    A codec is never changed once chosen, because its error feedback and momentum state are specific to it. A pipeline
-    is kept while the layout stays the same, because its schedule and split points determine the order of summation.
+    A resumed run keeps its compression codec, because the saved error feedback and momentum are specific to that codec.
+    It also keeps its pipeline schedule and split points unless the layout has changed, because they determine the order
+    of summation.
     """
     known = config.measured
     asked = config.pattern_options.get("compress") == AUTO or (known is not None and known.compress != "")
@@ -211,9 +213,9 @@ def resolve(
 def representative_pairs(
     neighbours: Mapping[str, Sequence[tuple[int, int]]], hosts: Sequence[Sequence[int]]
 ) -> dict[tuple[int, int], tuple[int, int]]:
-    """Map each pair of neighboring ranks to the pair whose measurement stands in for it.
+    """Choose which pairs of neighboring ranks to benchmark, so that each pair of hosts is measured only once.
 
-    Only one pair is measured for each combination of hosts.
+    Returns a dict that maps every pair of neighbors to the benchmarked pair on the same hosts.
     """
     host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
     first: dict[tuple[int, int], tuple[int, int]] = {}

@@ -17,7 +17,7 @@ BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
 
 
 class LoopOptions(msgspec.Struct, frozen=True):
-    """The pattern options that affect the arithmetic of a step."""
+    """The pattern options that the single reference process must also apply to compute the same gradients."""
 
     accumulate: int
     autocast: bool

@@ -71,7 +71,10 @@ def describe_early_stopping(stop: Criterion, evaluations: int) -> str:
 
 
 def changed_metric_notes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
-    """Return a plan note for each of --keep-best and --stop-early whose metric or direction changes on resume."""
+    """Return notes for the plan if a resumed run changes the metric that --keep-best or --stop-early monitors.
+
+    Switching between minimizing and maximizing the same metric also counts as a change.
+    """
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:
         found = parse_criterion(flag, text)

@@ -28,7 +28,10 @@ def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) ->
 def shortage_of(
     pattern: Pattern, facts: Facts, config: Config, transport: str, hosts: Sequence[Sequence[int]]
 ) -> Shortage | None:
-    """Return the predicted memory shortage on the launcher's host, if any. Only CPU runs are checked."""
+    """Return a ``Shortage`` if the workers on one host are predicted not to fit in its free memory, or else None.
+
+    Only CPU runs are checked.
+    """
     if facts.device != "cpu":
         return None
     here = -(-config.workers // max(1, len(hosts)))

@@ -105,7 +105,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
 
 
 def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[int]:
-    """Return each worker's examples per step, or an empty list if they depend on the simulated clients."""
+    """Return each worker's local batch size, or an empty list for federated runs, where it depends on the clients."""
     if facts.owned:
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
     if facts.federated.client_examples:

@@ -108,7 +108,7 @@ def choose(
     found: NewestCheckpoint | None,
     only_plan: bool,
 ) -> Choices:
-    """Resolve all "auto" settings, running measurements and trials where needed.
+    """Resolve all "auto" settings, benchmarking links and pipeline schedules where needed.
 
     Raises ConfigError or Incompatible if the run cannot be carried out as configured.
     """

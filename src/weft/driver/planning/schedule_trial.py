@@ -181,7 +181,7 @@ def try_out(
 
 
 def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
-    """Return the links needed to run all candidates in the same workers.
+    """Return the links needed to time all candidate schedules in one set of workers.
 
     The candidates share one link per process group, with enough buffer space for all of them. Links for background
     communication (``aside``) are not shared.
@@ -197,7 +197,10 @@ def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[Lin
 
 
 def trial_group_name(contender: int, name: str, aside: bool) -> str:
-    """Return the name of a candidate's group in a trial of several candidates."""
+    """Return the name that the process group ``name`` has for candidate number ``contender`` during a trial.
+
+    Groups for background communication (``aside``) get a separate name per candidate. The others are shared.
+    """
     return f"{name} ({contender})" if aside else name
 
 
@@ -217,7 +220,7 @@ def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]]
 
 
 def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
-    """Return each candidate's seconds per step, corrected to the machine's median speed."""
+    """Return each candidate's seconds per step, adjusted for changes in the machine's speed during the trial."""
     logs, pace = logs_of(took)
     usual = statistics.median(pace)
     return {k: math.exp(usual + statistics.fmean(turns)) for k, turns in logs.items()}

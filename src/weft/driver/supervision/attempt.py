@@ -148,7 +148,10 @@ class Attempt:
             self.run.log.tell("left", member=exited.member, cause="it was asked to leave")
 
     def on_failure(self, failure: Failure) -> None:
-        """Continue without the failed process if possible, and schedule its restart if its role allows one."""
+        """Record a process failure.
+
+        If training can continue without the process, schedule its restart where allowed.
+        """
         log, member = self.run.log, failure.member
         came_later = member >= len(self.members) or member == self.restarts.coming
         if not self.failures.spares(failure, self.can_lose(failure.role), came_later):

@@ -41,7 +41,7 @@ class WorkerTotals:
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """The properties of a run that determine which remedies apply to it."""
+    """The settings and hardware of a run, used to decide which remedies to suggest for its bottleneck."""
 
     transport: str
     cores: int  # on the machine that all workers share

@@ -157,7 +157,10 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
 
 
 def is_unexplained(failure: Failure) -> bool:
-    """Return True if ``failure`` is only a symptom, such as a lost peer, a timeout or mismatched collectives."""
+    """Return True if ``failure`` does not reveal its root cause.
+
+    This is the case for a lost connection to a peer, a timeout, and mismatched collective calls.
+    """
     return failure.is_secondary or failure.kind == "Mismatch"
 
 

@@ -41,7 +41,10 @@ class Frame:
 
     @property
     def is_users(self) -> bool:
-        """True for a frame outside Python, libraries and Weft. Built-in tasks count as user code."""
+        """Whether this frame is in user code rather than in the standard library, an installed package or Weft.
+
+        Weft's built-in tasks count as user code.
+        """
         if Path(self.file).is_relative_to(PACKAGE):
             return Path(self.file).is_relative_to(PACKAGE / "tasks")
         return not any(part in self.file for part in _LIBRARIES)
@@ -111,7 +114,7 @@ class Hang:
         return frames_in(answer.stack) if answer is not None else []
 
     def line(self) -> str:
-        """Return a one-line summary of where the missing process is."""
+        """Return a one-line summary of what the process that the others were waiting for is doing."""
         m, answer = self.missing.member, self.answers.get(self.missing.member)
         who = self._name(m).capitalize()
         if self._failed(m) is not None:

@@ -38,7 +38,7 @@ class Refusal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Redirect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A peer's reply to a join request, with the address that the run listens on."""
+    """A worker's reply to a join request, which redirects the client to the address of the run's launcher."""
 
     address: str
 

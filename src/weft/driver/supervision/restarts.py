@@ -31,7 +31,10 @@ class RestartLimit:
         self.budget = RestartBudget()
 
     def may_return(self, failure: Failure) -> bool:
-        """Return True if the process was killed by a signal and its role is restarted automatically."""
+        """Return True if the failed process qualifies for an automatic restart.
+
+        It must have been killed by a signal, and its role must have ``auto_restart`` set.
+        """
         return bool(failure.signal) and failure.role in self.roles
 
     def decide(self, failure: Failure, attempt: int, checkpoint: str, stopping: bool) -> Decision:
@@ -93,7 +96,7 @@ class ProcessRestarts:
         return True
 
     def start_next(self) -> MemberSpec | None:
-        """Restart the next waiting process if it is due, and return its spec."""
+        """Restart the next failed process in the queue and return its spec, or return None if none can start yet."""
         now = time.monotonic()
         if (self.coming is not None and now < self._late_at) or not self._waiting or now < self._not_before:
             return None

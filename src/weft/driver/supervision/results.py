@@ -101,7 +101,7 @@ class RunResult:
         return trained_model(RunFolder.open(path), own if task is None else task, best)
 
     def of_task(self, task: TaskRef) -> RunResult:
-        """Attach the task from which ``model()`` builds the model, and return ``self``.
+        """Remember the task that ``model()`` will use to build the model, and return ``self``.
 
         The task is not a dataclass field, so that it is never saved or sent to other hosts.
         """
@@ -115,7 +115,10 @@ class RunResult:
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
-        """Rebuild a result from the output of ``as_json``. None, which JSON files use for NaN, is read as NaN."""
+        """Rebuild a result from the output of ``as_json``.
+
+        JSON stores NaN as null, so None is converted back to NaN.
+        """
         values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
         own = {f.name: values.pop(f.name) for f in dataclasses.fields(cls) if f.name != "metrics" and f.name in values}
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
@@ -177,7 +180,7 @@ class Totals:
             setattr(spent, name, getattr(spent, name) + values.get(name, 0))
 
     def restore_history(self, events: Iterable[Event], step: int) -> None:
-        """Restore the training losses and the elapsed time of a run that resumes at ``step`` from its logged events.
+        """Restore the training losses and the elapsed time from the logged ``events`` when a run resumes at ``step``.
 
         The byte counts and per-worker timings are not restored.
         """
@@ -234,7 +237,6 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
 
 
 def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
-    """Describe the run's bottleneck."""
     config = prepared.config
     setting = Setting(
         transport=prepared.links[0].transport,

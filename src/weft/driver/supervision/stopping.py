@@ -67,11 +67,11 @@ class Interrupts:
 def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
     """Return the step at which to pause the run, or 0 if it should not pause.
 
-    Among the steps at which pausing does not affect training, this is the one closest to the requested point.
+    The requested point is rounded to a step at which the pattern can pause without affecting training.
 
     Args:
         part: The fraction of the run after which to pause, or None for no pause.
-        done: The number of steps already completed. The result is a later step.
+        done: The number of steps already completed. The pause always comes after this step.
     """
     every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.save_every
     if part is None or not every:

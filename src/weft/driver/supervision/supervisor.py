@@ -68,7 +68,7 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
 
 
 def train(run: Run, found: NewestCheckpoint | None) -> None:
-    """Run attempts until one ends without a failure."""
+    """Start the training processes, and restart them after each failure for as long as restarts are allowed."""
     for number in itertools.count():
         failed = Attempt(run, number, found).watch()
         if failed is None:

@@ -29,9 +29,10 @@ def event_table(history: History) -> Markup:
 
 
 def _select(marks: Sequence[Mark]) -> list[Mark]:
-    """Select at most MAX_EVENTS, in time order.
+    """Return at most ``MAX_EVENTS`` events to show, in time order.
 
-    The newest non-routine events take priority. The first and last routine events fill the remaining rows.
+    Routine events, such as checkpoint saves, are dropped first, starting from the middle of the run. If there are still
+    too many events, the oldest ones are dropped.
     """
     others = [m for m in marks if m.kind not in ROUTINE]
     routine = [m for m in marks if m.kind in ROUTINE]

@@ -22,7 +22,7 @@ def learning_curves(history: History) -> Markup:
 
 
 def _logged(history: History) -> Markup:
-    """Return a chart for each logged name, and a table of the names that were logged only once."""
+    """Plot each metric that a script passed to ``run.log``. Metrics that were logged only once go in a table."""
     charts, once = Markup(""), []
     for number, (name, logged) in enumerate(history.logged.items()):
         if len(logged.steps) > 1:

@@ -63,7 +63,10 @@ def _predicted_memory(planned: MemberPlan) -> tuple[str, str, str]:
 
 
 def _measured_memory(member: Member | None) -> tuple[str, str, str]:
-    """Return the memory at the peak of a step, between steps, and at the process's peak. Unmeasured ones are empty."""
+    """Format a process's measured memory: its peak during a step, its usage between steps, and its overall peak.
+
+    A value that was not measured is an empty string.
+    """
     if member is None:
         return "", "", ""
     in_step, between = (

@@ -84,7 +84,10 @@ def _gpu_peak(process: ProcessUsage) -> str:
 
 
 def _line(process: ProcessUsage, key: str) -> Line:
-    """Return the line for ``key``, with a gap at each restart. A new process's first CPU sample covers no interval."""
+    """Return a chart line of the process's usage metric ``key`` over time, with a gap at each restart.
+
+    The first CPU sample after each start is skipped, because utilization is measured between two samples.
+    """
     xs: list[float] = []
     ys: list[float] = []
     pid = None

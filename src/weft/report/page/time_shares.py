@@ -24,7 +24,10 @@ EXPLANATION = Markup(
 
 
 def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
-    """Return bars and a table for the whole run, and a chart over time for the first ``MAX_CHARTS`` processes."""
+    """Render each process's time breakdown as a stacked bar and a table row.
+
+    The first ``MAX_CHARTS`` processes also get a chart of how their breakdown changed over time.
+    """
     reporting = {who: member for who, member in members.items() if member.ticks}
     if not reporting:
         return note("No process has reported its timings yet.")
@@ -75,7 +78,7 @@ def _charts_over_time(members: Mapping[Who, Member], timeline: Timeline) -> Mark
 
 
 def _shares_over_time(member: Member, timeline: Timeline) -> dict[str, list[float]]:
-    """Return each activity's fraction of every interval."""
+    """Return the fraction of time that the process spent on each activity, for every interval of the timeline."""
     parts = {name: timeline.rates((t.begin, t.end, t.seconds[name]) for t in member.ticks) for name in SHARES}
     for k in range(timeline.num_intervals):  # clock differences can push the total slightly above 1
         if (whole := sum(shares[k] for shares in parts.values())) > 1:

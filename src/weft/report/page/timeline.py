@@ -26,12 +26,15 @@ class Timeline:
         self.marks = [m for m in history.marks if m.kind in GLYPHS and m.kind != "finished"]
 
     def rates(self, amounts: Iterable[tuple[float, float, float]]) -> list[float]:
-        """Convert (begin, end, amount) triples to the amount per second in each interval."""
+        """Return the amount per second in each interval of the timeline.
+
+        Each item of ``amounts`` is (begin, end, amount), such as the bytes sent between two times.
+        """
         width = self.length / self.num_intervals
         return [amount / width for amount in spread(amounts, self.length, self.num_intervals)]
 
     def rate_line(self, label: str, amounts: Iterable[tuple[float, float, float]]) -> Line:
-        """Return the ``rates`` as a line that is constant within each interval."""
+        """Return a step-shaped chart line of the per-second rates that ``rates`` computes from ``amounts``."""
         width = self.length / self.num_intervals
         edges = [k * width for k in range(self.num_intervals + 1)]
         xs = [x for k in range(self.num_intervals) for x in edges[k : k + 2]]
@@ -50,7 +53,7 @@ class Timeline:
 
 
 def summarize_lines(lines: list[Line]) -> list[Line]:
-    """Replace more than ``MAX_LINES`` lines with their maximum, median and minimum over equal intervals of x."""
+    """Return ``lines``, or only their maximum, median and minimum if there are more than ``MAX_LINES`` of them."""
     if len(lines) <= MAX_LINES:
         return lines
     xs = [x for line in lines for x in line.xs]

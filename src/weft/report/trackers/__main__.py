@@ -21,7 +21,11 @@ from weft.utils.safe_text import sanitize
 
 
 def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
-    """Run as the child of an ``UploadProcess``. Write notices to stdout, and read the final status from stdin."""
+    """Upload a run's events while it trains, and return the exit status.
+
+    This is the body of the subprocess that ``UploadProcess`` starts. It writes messages for the user to stdout, and
+    reads the run's final status from stdin.
+    """
     die_with_parent(launcher)
     survive_sigterm()
     notices = os.dup(1)

@@ -54,7 +54,10 @@ class MlflowRun:
             raise
 
     def _log_settings(self, settings: Mapping[str, Any], params: Mapping[str, str], tags: Mapping[str, str]) -> None:
-        """Log the settings as parameters. MLflow parameters are immutable, so values changed on resume become tags."""
+        """Log the run's settings as MLflow parameters.
+
+        Parameters cannot be changed in MLflow, so a setting that changed on resume is logged as the tag "resumed.NAME".
+        """
         now = {valid_name(name): str(value) for name, value in settings.items()}
         mlflow.log_params({name: value for name, value in now.items() if name not in params})
         for name, value in now.items():
@@ -70,9 +73,10 @@ class MlflowRun:
         self._client.log_batch(self._id, metrics, synchronous=True)
 
     def _name(self, name: str) -> str:
-        """Return the MLflow key for a metric.
+        """Return the key under which the metric ``name`` is logged in MLflow.
 
-        A file store maps keys to paths, so "loss" and "loss/test" would collide. The later key gets an underscore.
+        MLflow's file store uses keys as paths, so "loss" and "loss/test" would collide. Whichever is logged second is
+        renamed, to "loss_" or "loss_test".
         """
         if name not in self._names:
             key = valid_name(name)

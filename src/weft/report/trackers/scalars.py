@@ -15,7 +15,10 @@ class Row(NamedTuple):
 
 
 class Scalars:
-    """A converter from events to rows. Pass events in order. Steps repeated after a restart yield rows again."""
+    """A converter from a run's events to rows of named scalars for experiment trackers.
+
+    Pass the events in order. Steps that are repeated after a restart produce rows again.
+    """
 
     def __init__(self) -> None:
         self._loss_step = self._speed_step = 0
@@ -41,7 +44,11 @@ class Scalars:
 
 
 def rollback_step(event: Event) -> int | None:
-    """Return the step that the event rolls training back to, or None. A launch starts at 0 unless "resumed" follows."""
+    """Return the step from which training starts or restarts at this event, or None for any other event.
+
+    A "plan" event marks a new launch and gives 0. If that launch resumes a run, a "resumed" event with the actual step
+    follows.
+    """
     match event.kind:
         case "plan":
             return 0

@@ -1,4 +1,7 @@
-"""Incremental upload of events.jsonl to a tracker. The file acts as the queue, so training never waits for it."""
+"""Incremental upload of a run's events to a tracker.
+
+The upload reads events.jsonl as the file grows, so training never has to wait for the tracker.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class TrackedRun(Protocol):
 
 
 class Bookmark(msgspec.Struct):
-    """The upload position: the tracker's run, and how many bytes of events.jsonl have been sent to it."""
+    """The saved progress of an upload: which tracker run it writes to, and how many bytes of events.jsonl are sent."""
 
     identity: dict[str, str] = {}
     sent: int = 0

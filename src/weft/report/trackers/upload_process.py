@@ -104,7 +104,10 @@ class UploadProcess:
 
 
 class Uploads:
-    """The exporter for trackers with an upload process. ``status`` is the final status that ``close`` sends them."""
+    """An exporter that manages one upload process for each tracker that needs one (MLflow and W&B).
+
+    ``close`` sends ``status`` to these processes as the run's final status.
+    """
 
     name = "--track"
 
