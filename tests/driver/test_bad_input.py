@@ -423,7 +423,7 @@ def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, failed_run: P
     assert re.search(r"step-00000020  DAMAGED", listed.stdout)
     done = weft_command("resume", str(run_dir), "--json")
     assert done.returncode == 0, done.stderr
-    assert "Skipped a damaged checkpoint" in done.stderr
+    assert "Skipped a checkpoint that cannot be loaded" in done.stderr
     assert "resumed at step 10" in done.stderr
     assert json.loads(done.stdout.splitlines()[-1])["steps"] == 40
 

@@ -179,7 +179,7 @@ def test_from_the_command_line_under_another_pattern(tmp_path: Path) -> None:
     newest.write_bytes(newest.read_bytes()[:-1])
     done = weft_command("export", str(run_dir), "--output", str(tmp_path / "m"), "--json", check=True)
     assert json.loads(done.stdout)["step"] == 6
-    assert "Skipped a damaged checkpoint" in done.stderr
+    assert "Skipped a checkpoint that cannot be loaded" in done.stderr
     assert weft_command("export", str(run_dir), "--to", "torch", "--step", "6", check=True).stdout.startswith(
         str(run_dir / "model.pt")
     )

@@ -60,7 +60,7 @@ def export(
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
-        echo(f"warning: Skipped a damaged checkpoint: {why}", stderr=True)
+        echo(f"warning: Skipped a checkpoint that cannot be loaded: {why}", stderr=True)
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:

@@ -29,7 +29,7 @@ class OutputDecoder:
         self._open = ""  # the unfinished line, from its last carriage return
 
     def read(self, fd: int) -> str:
-        """Return the available text, which is empty if there is none yet or the pipe has closed (see ``ended``)."""
+        """Return the available text, or "". If the pipe has closed, set ``ended`` and return any last text."""
         text = ""
         with contextlib.suppress(BlockingIOError):
             for _ in range(AT_ONCE):

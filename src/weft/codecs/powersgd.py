@@ -31,10 +31,11 @@ class Matrix(NamedTuple):
 
 
 class PowerSgd(Codec):
-    """The PowerSGD codec. It treats each tensor in ``segments`` as a matrix by flattening all dims after the first.
+    """The PowerSGD codec, which approximates each tensor by the product of two rank-r factors.
 
-    Tensors that the approximation would not shrink are sent uncompressed, as are all tensors at the start of the
-    warm-up. The factors are stored transposed for speed, as P (r, n) and Q (r, m).
+    Each tensor in ``segments`` is flattened to an (n, m) matrix. Its factors are stored transposed for speed, as
+    P (r, n) and Q (r, m). A tensor is sent uncompressed if its factors would not be smaller. During the warm-up, r
+    starts so high that nothing is compressed, and then decreases.
     """
 
     name = "powersgd"

@@ -41,7 +41,9 @@ def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> 
     skipped = reply.pop("skipped")
     for reason in skipped:
         observer.on_event(
-            Event(kind="warning", role="driver", values={"text": f"Skipped a damaged checkpoint: {reason}"})
+            Event(
+                kind="warning", role="driver", values={"text": f"Skipped a checkpoint that cannot be loaded: {reason}"}
+            )
         )
     if "path" in reply:
         return msgspec.convert(reply, NewestCheckpoint, strict=False)

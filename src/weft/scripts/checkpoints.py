@@ -143,7 +143,7 @@ def newest(training: Training, root: Path) -> Path | None:
     if skipped and path is None:
         raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")
     for why in skipped:
-        training.recorder.warn(f"Skipped a damaged checkpoint: {why}")
+        training.recorder.warn(f"Skipped a checkpoint that cannot be loaded: {why}")
     return Path(path) if path else None
 
 

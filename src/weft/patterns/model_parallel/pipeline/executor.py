@@ -52,7 +52,7 @@ class PipelineExecutor:
 
     Args:
         place: This worker's pipeline rank.
-        groups: The link of each channel between stages, by channel name.
+        groups: Maps ``channel_name(source, target)`` to the link that carries tensors between those two workers.
         row: The global rank of each worker in the pipeline.
         running: The names of the buffers that a training step writes to.
     """

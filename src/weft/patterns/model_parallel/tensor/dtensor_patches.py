@@ -272,8 +272,8 @@ def _require_fused(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not getattr(args[0], JOINED, False):
             raise RuntimeError(
-                "log_softmax of sharded logits is used by more than nll_loss, but PyTorch can backpropagate through "
-                "it only from nll_loss"
+                "PyTorch can backpropagate through log_softmax of sharded logits only if its output is passed to "
+                "nll_loss and to nothing else"
             )
         return handler(op, args, kwargs)
 
