@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from weft.patterns.federated.options import Personal as Personal
     from weft.patterns.federated.options import Server as Server
     from weft.patterns.federated.pattern import Federated as Federated
+    from weft.patterns.federated.privacy_options import Privacy as Privacy
+    from weft.patterns.federated.privacy_options import Secure as Secure
     from weft.patterns.gossip.pattern import Gossip as Gossip
     from weft.patterns.local_sgd.pattern import LocalSGD as LocalSGD
     from weft.patterns.model_parallel.mesh import Mesh as Mesh
@@ -65,7 +67,9 @@ _HOMES = {
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "Personal": "weft.patterns.federated.options",
     "Pipeline": "weft.patterns.model_parallel.pipeline.pattern",
+    "Privacy": "weft.patterns.federated.privacy_options",
     "RunResult": "weft.driver",
+    "Secure": "weft.patterns.federated.privacy_options",
     "Server": "weft.patterns.federated.options",
     "Sharded": "weft.patterns.model_parallel.sharded",
     "Task": "weft.task",

@@ -152,7 +152,7 @@ COMPARISON_SETTINGS = (
 CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
 TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
-ORIGIN = "origin.json"
+ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 LOCK = ".lock"
@@ -172,6 +172,7 @@ RUN_FOLDER_ENTRIES = (
     HANG,
     EQUIVALENCE,
     ORIGIN,
+    LEDGER,
 )
 
 
@@ -185,14 +186,29 @@ def temporary_path(path: Path) -> Path:
     return path.with_name(f".{path.name}.part")
 
 
-def write_atomically(path: Path, data: bytes) -> None:
-    """Write a file atomically. If an OSError is raised, the previous content is intact."""
+def write_atomically(path: Path, data: bytes, durable: bool = False) -> None:
+    """Write a file atomically. With ``durable``, the new content survives a power failure once this returns."""
     partial = temporary_path(path)
     try:
-        partial.write_bytes(data)
+        with partial.open("wb") as file:
+            file.write(data)
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
         partial.replace(path)
+        if durable:
+            fsync_directory(path.parent)
     finally:
         partial.unlink(missing_ok=True)
+
+
+def fsync_directory(path: Path) -> None:
+    """Make new and renamed entries of the directory ``path`` survive a power failure."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 COMMON_PART = part_of(0)  # holds the state that is identical on all workers

@@ -27,12 +27,14 @@ equivalence  Before the run: text, detail, tolerance, by_shares, steps. Each ste
              loss_difference, name, shape, worst, own.
 eval         The validation metrics by name, including loss.
 best         With --keep-best, after a better checkpoint is saved and at the end: metric, direction, step, metrics.
-ended_early  reason. --stop-early ends the run at this step.
+ended_early  reason. --stop-early or the privacy budget ends the run at this step.
 clients      At an evaluation: clients (their numbers), metrics (per client, with the server's model), personal (per
              client, with its personalized model).
 rounds       At an evaluation, totals so far: rounds, reported (client updates), dropped (by reason), received and
              sent (bytes of all clients), staleness (in server steps), hours (of the virtual clock). times and examples
              are 101 quantiles of the clients' participation counts and dataset sizes, relative to the mean.
+privacy      The differential privacy spent so far: round (counting repeated ones), epsilon, budget (the limit on
+             epsilon), delta, text (the guarantee).
 mixed        From each peer, when all peers average their models: at (the step), digest (of the average), taken (each
              contributor's number, exchanges and total weight since the previous average).
 agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).

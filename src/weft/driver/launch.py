@@ -32,6 +32,7 @@ from weft.driver.supervision.stopping import Interrupts
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
 from weft.events import Event
+from weft.patterns import registry
 from weft.report.exporters import Observer, exported
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 
@@ -213,7 +214,10 @@ def train(
             prepared = dataclasses.replace(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)
             )
-        folder.write(ORIGIN, msgspec.structs.replace(origin, samples=origin.samples or prepared.facts.samples))
+        saved = registry.build(folder.config().pattern, folder.config().pattern_options) if resumes else None
+        prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
+        samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
+        folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples))
         folder.write_config(prepared.config)
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes:

@@ -8,8 +8,9 @@ import torch.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from weft.config import Config, PipelineChoice
@@ -174,6 +175,15 @@ class Workload(Aspect[P_co]):
         """The number of updates, if the pattern's options set it instead of ``--steps`` or ``--epochs``, or None."""
         return None
 
+    @property
+    def has_private_data(self) -> bool:
+        """Whether nothing may be computed from the training examples, except by training on them."""
+        return False
+
+    def default_length(self, of_task: Mapping[str, float | None]) -> Mapping[str, float | None]:
+        """Return the "steps" or "epochs" of a run for which the user sets neither, given the task's default."""
+        return of_task
+
     def examples_per_update(self, facts: Facts, config: Config) -> float:
         return config.batch
 
@@ -210,6 +220,16 @@ class Recovery(Aspect[P_co]):
         Return 0 if there is no such interval.
         """
         return 1
+
+    def longest_save_interval(self, total_steps: int) -> int:
+        """Return the most steps that a restart may repeat by default."""
+        return total_steps
+
+    def prepare_folder(self, folder: Path, facts: Facts, config: Config, saved: object) -> None:
+        """Create or check the pattern's own files in the run folder, before any worker starts.
+
+        ``saved`` is the pattern that the run had before it was resumed, or None for a new run.
+        """
 
     def writer_for(self, rank: int) -> int:
         """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""
@@ -253,6 +273,10 @@ class OptionResolver(Aspect[P_co]):
         Raise Incompatible if ``transport`` does not support a requested value.
         """
         return {}
+
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        """Return warnings about valid options that are unlikely to do what the user wants."""
+        return []
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         """Return options that suit a run of this length better than the defaults."""

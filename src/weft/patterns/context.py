@@ -60,6 +60,7 @@ class Context:
     link: Link  # connects all workers
     stop_requested: Callable[[], bool]
     groups: Mapping[str, Link] = field(default_factory=dict)  # links of this process's subgroups, by name
+    run_dir: str = ""
     save_every: int = 0  # 0 saves only at the end
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
@@ -154,3 +155,4 @@ class SafePoint:
     is_follower: bool = False
     leads: bool | None = None
     link: Link | None = None
+    why_ended: str = ""  # why the role ended before the last step, if it did

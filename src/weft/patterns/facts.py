@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -177,12 +177,23 @@ class AllReduceFacts(msgspec.Struct, frozen=True, kw_only=True):
     why_not_shared_step: str = "not checked"
 
 
+class NoisePlan(NamedTuple):
+    """The calibrated noise for one sampling rate, and the number of noisy steps that it is calibrated for."""
+
+    rate: float
+    noise_multiplier: float
+    steps: int
+
+
 class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
     client_examples: list[int] = []  # the number of training examples of each client
     evaluated_clients: int = 0  # clients that also have validation examples
     personal_params: list[str] = []  # parameters that each client keeps to itself
     is_tensor_dataset: bool = False  # the training set is a TensorDataset with the default collation
     why_not_vectorized: str = ""  # empty if clients can be trained with vmap, or if that was not checked
+    weight_per_example: float = 1.0  # according to num_examples, in one batch; only measured for secure aggregation
+    noise: list[NoisePlan] = []  # under differential privacy
+    per_example_method: Literal["factored", "vmap", "loop"] = "loop"  # how DP-SGD computes its gradients
 
 
 class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):

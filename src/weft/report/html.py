@@ -187,6 +187,8 @@ class Page:
             rows.append(("step memory", format_bytes(step_bytes)))
         if h.started_at is not None:
             rows.append(("started", f"{datetime.datetime.fromtimestamp(h.started_at).astimezone():%Y-%m-%d %H:%M:%S}"))
+        if self.result.get("privacy"):
+            rows.append(("epsilon spent", f"{self.result['epsilon']:.3f}"))
         if equivalence := self.result.get("equivalence"):
             rows.append(("equivalence check", equivalence))
         if h.launches > 1:

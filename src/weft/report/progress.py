@@ -8,6 +8,11 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.exporters import Silent
 
+SEVERAL_PRIVATE_RUNS = (
+    "Each run's epsilon covers only that run. Training several times on the same data spends more privacy, and so does "
+    "choosing a run by its validation metrics. Tune on public or synthetic data if the guarantee must hold overall."
+)
+
 
 class Progress(Silent):
     """An observer that reports a run's progress to a callback and collects the run's warnings.
@@ -26,5 +31,7 @@ class Progress(Silent):
     def on_event(self, event: Event) -> None:
         if event.kind == "ticks":
             self.say(event.values["last"] / self.steps)
-        elif event.kind == "warning" and event.values["text"] not in self.warnings:
-            self.warnings.append(event.values["text"])
+        elif event.kind in ("warning", "privacy"):
+            text = SEVERAL_PRIVATE_RUNS if event.kind == "privacy" else event.values["text"]
+            if text not in self.warnings:
+                self.warnings.append(text)

@@ -172,6 +172,7 @@ class Summary:
         self.memory: dict[tuple[str, int], int] = {}  # peak bytes of each process during its first steps
         self.saves: list[Event] = []
         self.agreed: Event | None = None  # the latest time that the peers averaged their models
+        self.privacy: Event | None = None  # the latest report of the privacy budget spent
         self.balances: list[tuple[int, list[int]]] = []  # (step, local batch sizes from that step on)
         self.restarts: list[int] = []  # the step that each restart rolled back to
         self.failures: list[Event] = []  # in the current attempt, root cause first
@@ -201,6 +202,8 @@ class Summary:
                 self.evals.append((event.step, {name: number(value) for name, value in values.items()}))
             case "agreed":
                 self.agreed = event
+            case "privacy":
+                self.privacy = event
             case "quorum":
                 if self.missing_workers:
                     self._marks.clear()  # the wait must not count toward the time left

@@ -269,7 +269,7 @@ class LiveView:
             return f"{progress}  {self._waiting()}"
         parts = [
             progress,
-            f"loss {format_metric(s.loss)}",
+            f"loss {format_metric(s.loss)}" if s.privacy is None else _spent(s.privacy),
             f"{format_count(s.examples_per_s)} examples/s",
             _shares_text(s.shares).plain,
         ]
@@ -303,7 +303,7 @@ class LiveView:
         left = self._left()
         rows: list[tuple[str, RenderableType]] = [
             ("step", Progress(s.step, steps, f"{done}  {left} left" if left else done)),
-            ("loss", Curve(s.curve.points, 2, s.loss)),
+            ("loss", Curve(s.curve.points, 2, s.loss)) if s.privacy is None else ("privacy", _spent(s.privacy)),
         ]
         if s.evals:
             at, metrics = s.evals[-1]
@@ -397,6 +397,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
+    if summary.privacy is not None:
+        metrics.pop("epsilon", None)
     rows: list[tuple[str, RenderableType]] = [("validation", Text(_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
@@ -406,7 +408,12 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         )
     if result.get("ended_early"):
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
-    rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
+    if summary.privacy is None:
+        rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
+    else:
+        rows.append(
+            ("privacy", Text.assemble((_spent(summary.privacy), "bold"), " · validation metrics are not private"))
+        )
     rows += _speed(result)
     if summary.members:
         rows += [("time", _shares_text(summary.shares)), ("sent", _sent(summary))]
@@ -458,6 +465,11 @@ def _note(name: str, value: float, loss: float) -> str:
         return text
     gap = value - loss
     return f"{abs(gap):.2f} {'below' if gap >= 0 else 'ABOVE'} {text}" if math.isfinite(gap) else text
+
+
+def _spent(privacy: Event) -> str:
+    values = privacy.values
+    return f"epsilon {values['epsilon']:.3f} of {values['budget']:g} spent, delta {values['delta']:g}"
 
 
 def _agreement(agreed: Event) -> str:

@@ -46,7 +46,7 @@ def learn_facts(seat: ProcessHandle) -> None:
     """Run the preflight in a temporary process, so that errors in the task show up before any worker starts."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
-    task = load_task(job.config.task)
+    task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
@@ -63,6 +63,14 @@ def learn_facts(seat: ProcessHandle) -> None:
 
 def pattern_of(config: Config) -> Pattern:
     return registry.build(config.pattern, config.pattern_options)
+
+
+def task_of(config: Config) -> Task:
+    """Load the run's task, and tell it if its examples must stay private."""
+    task = load_task(config.task)
+    if pattern_of(config).workload.has_private_data:
+        object.__setattr__(task, "private_data", True)  # the task may be a frozen dataclass
+    return task
 
 
 def known_indexes(run_dir: str) -> dict[str, Index]:
@@ -85,7 +93,7 @@ def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
     config = msgspec.structs.replace(config, pattern_options={**config.pattern_options, **options})
     if config.steps is None and config.epochs is None and pattern_of(config).workload.fixed_updates is None:
         length = {"steps": defaults.steps} if defaults.steps is not None else {"epochs": defaults.epochs}
-        config = msgspec.structs.replace(config, **length)
+        config = msgspec.structs.replace(config, **pattern_of(config).workload.default_length(length))
     return msgspec.structs.replace(config, batch=config.batch or defaults.batch), why
 
 
@@ -109,7 +117,7 @@ def work(seat: ProcessHandle) -> None:
     assert job.facts is not None
     torch.set_num_threads(config.threads)
     device = worker_device(job.facts, rank)
-    task = load_task(config.task)
+    task = task_of(config)
     if rank and job.facts.samples:
         require_same_data(task, job.facts.samples, rank)
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
@@ -171,6 +179,7 @@ def work(seat: ProcessHandle) -> None:
             device=device,
             link=world,
             groups=links,
+            run_dir=job.run_dir,
             save_every=job.save_every,
             pause_at=job.pause_at,
             emit=reporter.send,

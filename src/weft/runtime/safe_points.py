@@ -46,6 +46,8 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboa
                 raise
             continue  # the role will notice that its link is broken
         handled = max(handled, point.version)
+        if point.why_ended and reporter.leads:
+            reporter.send("ended_early", reason=point.why_ended)
         if point.stop and not point.ended:
             if reporter.leads:
                 reporter.send("stopped", reason="asked to")

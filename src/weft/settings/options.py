@@ -120,13 +120,14 @@ def _nested(annotation: Any, value: Any, what: str) -> Any:
     """
     if not (dataclasses.is_dataclass(annotation) and isinstance(annotation, type)):
         return value
-    if not isinstance(value, str | Mapping):
+    if not isinstance(value, str | bool | Mapping):
         return value
     given = dict(value) if isinstance(value, Mapping) else {"kind": value}
     base: dict[str, Any] = {}
     if "kind" in given:
         presets: Mapping[str, Any] = getattr(annotation, "presets", {})
         kind = given.pop("kind")
+        kind = str(kind).lower() if kind in (True, False, "True", "False") else kind
         if kind not in presets:
             raise UnknownName.of(what, str(kind), presets)
         base = dataclasses.asdict(presets[kind])

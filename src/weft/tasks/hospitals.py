@@ -5,7 +5,7 @@ simulated: each label is split among them in the proportions of ``SITES``, so th
 fifth of each hospital's records is used for validation.
 
 The model is logistic regression on 30 features of cell nuclei. The features are standardized with statistics of all
-training records, which real hospitals could compute by sharing only sums.
+training records. Under differential privacy, those statistics would be a release, so fixed constants replace them.
 
 ``-t site=2`` trains on a single hospital. examples/hospitals.py compares single-site, federated and pooled training.
 """
@@ -17,7 +17,7 @@ import importlib.util
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -35,6 +35,18 @@ SITES = np.array([[0.40, 0.05, 0.35, 0.15, 0.05], [0.30, 0.30, 0.04, 0.06, 0.30]
 NUM_SITES = SITES.shape[1]
 HELD_OUT = 0.2
 BINS, SPAN = 2048, 16.0  # score histogram for the AUC
+#: Constants that stand in for published reference values of the features. They are the mean and the standard deviation
+#: of this public dataset, rounded to two digits and one digit.
+# fmt: off
+TYPICAL = np.array([
+    14, 19, 92, 650, 0.096, 0.1, 0.089, 0.049, 0.18, 0.063, 0.41, 1.2, 2.9, 40, 0.007,
+    0.025, 0.032, 0.012, 0.021, 0.0038, 16, 26, 110, 880, 0.13, 0.25, 0.27, 0.11, 0.29, 0.084,
+])
+SPREAD = np.array([
+    4, 4, 20, 400, 0.01, 0.05, 0.08, 0.04, 0.03, 0.007, 0.3, 0.6, 2, 50, 0.003,
+    0.02, 0.03, 0.006, 0.008, 0.003, 5, 6, 30, 600, 0.02, 0.2, 0.2, 0.07, 0.06, 0.02,
+])
+# fmt: on
 
 
 class Records(NamedTuple):
@@ -90,6 +102,12 @@ class Hospitals(Task):
     deal: int = field(default=0, metadata={"doc": "Seed for assigning records to hospitals and to the validation set."})
     lr: float = field(default=0.5, metadata={"doc": "Learning rate of SGD."})
     decay: float = field(default=3e-3, metadata={"doc": "Weight decay of SGD."})
+    scaling: Literal["auto", "pooled", "public"] = field(
+        default="auto",
+        metadata={
+            "doc": "Standardize with pooled statistics or public constants. auto is public if the data is private."
+        },
+    )
 
     def __post_init__(self) -> None:
         check_positive("lr", self.lr)
@@ -104,7 +122,10 @@ class Hospitals(Task):
         figures, malignant = read_records()
         site, held_out = deal(malignant, self.deal)
         train = ~held_out if self.site < 0 else ~held_out & (site == self.site)
-        x = (figures - figures[train].mean(0)) / figures[train].std(0)
+        if self.private_data and self.scaling == "pooled":
+            raise ConfigError("scaling=pooled would release statistics of private records. Use scaling=public.")
+        is_public = self.private_data or self.scaling == "public"
+        x = (figures - TYPICAL) / SPREAD if is_public else (figures - figures[train].mean(0)) / figures[train].std(0)
         self.owners, self.held_out_owners = site[train], site[held_out]
         sets = ((torch.from_numpy(x[which]).float(), torch.from_numpy(malignant[which])) for which in (train, held_out))
         first, second = (TensorDataset(*each) for each in sets)
@@ -133,7 +154,12 @@ class Hospitals(Task):
         found = ((logits > 0) & (malignant == 1)).sum()
         places = ((logits.double() + SPAN) * (BINS / (2 * SPAN))).clamp(0, BINS - 1).long() + BINS * malignant
         scores = torch.bincount(places, minlength=2 * BINS).view(2, BINS)
-        return {"loss": (loss, len(x)), "sensitivity": (found, float(malignant.sum())), "auc": (scores, len(x))}
+        return {
+            "loss": (loss, len(x)),
+            "accuracy": (((logits > 0) == malignant).sum(), len(x)),
+            "sensitivity": (found, float(malignant.sum())),
+            "auc": (scores, len(x)),
+        }
 
     def summarise(self, totals: dict[str, tuple[Tensor, float]]) -> dict[str, float | Tensor]:
         scores, _ = totals.pop("auc")

@@ -136,7 +136,7 @@ def describe_worker_limits(config: Config) -> str:
     return f"{config.workers} at the start; others may join, up to {config.max_workers}{waits}"
 
 
-def save_interval(config: Config, total_steps: int, period: int) -> int:
+def save_interval(config: Config, total_steps: int, period: int, longest: int) -> int:
     """Return the steps between checkpoints, or 0 to save only at the end.
 
     The default is a multiple of the pattern's synchronization period, so that saving needs no extra exchange.
@@ -144,9 +144,12 @@ def save_interval(config: Config, total_steps: int, period: int) -> int:
     if config.save_every is not None:
         return config.save_every
     every = max(MIN_SAVE_EVERY, total_steps // 10)
+    every = longest if longest < min(every, total_steps) else every
     return math.ceil(every / period) * period
 
 
 def checkpoint_policy(config: Config, every: int, total_steps: int) -> str:
-    when = f"every {every} steps and at the end" if 0 < every < total_steps else "at the end"
+    when = (
+        f"every {f'{every} steps' if every > 1 else 'step'} and at the end" if 0 < every < total_steps else "at the end"
+    )
     return f"{when}, the last {config.keep} are kept"

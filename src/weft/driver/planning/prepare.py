@@ -170,7 +170,9 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    save_every = save_interval(config, total, pattern.recovery.sync_period(facts, config))
+    save_every = save_interval(
+        config, total, pattern.recovery.sync_period(facts, config), pattern.recovery.longest_save_interval(total)
+    )
     plan = make_plan(config, facts, pattern, links, total, save_every, choices.transport.why, notes, resolved.tried_s)
     if choices.short:
         plan.notes.insert(0, choices.short.text)
@@ -181,4 +183,5 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
             "here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
         )
         warnings = [*warnings, too_many]
+    warnings = [*warnings, *pattern.resolver.warnings(facts, config)]
     return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -51,7 +50,9 @@ class RunResult:
         whole_seconds: ``seconds`` plus the time spent before any resume.
         best_step: The step of the checkpoint kept by ``keep_best``, or 0.
         best_metrics: The validation metrics of that checkpoint, including the loss.
-        ended_early: The reason why ``stop_early`` ended the run, or "".
+        ended_early: The reason why ``stop_early`` or the privacy budget ended the run, or "".
+        epsilon: The differential privacy spent by the whole run, or None if it is not private.
+        privacy: What ``epsilon`` guarantees and what it does not cover, or "".
 
     Example:
         result = weft.run("digits", workers=2)
@@ -75,6 +76,8 @@ class RunResult:
     best_step: int = 0
     best_metrics: dict[str, float] = field(default_factory=dict)
     ended_early: str = ""
+    epsilon: float | None = None
+    privacy: str = ""
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -111,7 +114,8 @@ class RunResult:
     def as_json(self) -> dict[str, Any]:
         """Return the result as a flat dict, with the task's metrics as top-level keys."""
         own = {"loss": self.loss, "train_loss": self.train_loss}
-        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own}
+        private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
+        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
@@ -120,7 +124,8 @@ class RunResult:
         JSON stores NaN as null, so None is converted back to NaN.
         """
         values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
-        own = {f.name: values.pop(f.name) for f in dataclasses.fields(cls) if f.name != "metrics" and f.name in values}
+        private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
+        own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
 
@@ -136,6 +141,7 @@ class Totals:
         self.equivalence = ""
         self.best: dict[str, Any] = {}  # the values of the latest "best" event
         self.ended_early = ""
+        self.privacy: dict[str, Any] = {}  # the values of the latest "privacy" event
         self.step = 0
         self.spent: dict[int, WorkerTotals] = {}  # by process, excluding the warmup step 1
         self.saving_s = 0.0
@@ -151,6 +157,8 @@ class Totals:
         values = event.values
         if event.kind == "best":
             self.best = values
+        if event.kind == "privacy":
+            self.privacy = values
         if event.kind == "ended_early":
             self.ended_early, self.step = values["reason"], event.step
         if event.kind == "equivalence":
@@ -233,6 +241,8 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
         best_step=totals.best.get("step", 0),
         best_metrics=none_to_nan(totals.best.get("metrics", {})),
         ended_early=totals.ended_early,
+        epsilon=totals.privacy.get("epsilon"),
+        privacy=totals.privacy.get("text", ""),
     )
 
 

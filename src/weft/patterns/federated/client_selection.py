@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -14,7 +13,8 @@ from weft.patterns.context import Context
 from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import client_traffic, iter_rounds
+from weft.patterns.federated.rounds import client_traffic, iter_rounds, steps_in
+from weft.privacy.noise import RandomStream
 
 
 class ClientSelection:
@@ -38,6 +38,9 @@ class ClientSelection:
         self.options: Sequence[Mapping[str, Any]] = ()
         self._full_steps = [pattern.steps_of(number, ctx.config.batch) for number in num_examples]
         self._rounds = itertools.islice(iter_rounds(pattern, ctx.facts, ctx.config), first_round, None)
+        self.is_secret = pattern.privacy.level == "client"  # the accounting relies on nobody knowing the sample
+        if self.is_secret:
+            self._rounds = self._poisson_rounds()
         self._looked_ahead = deque[Round]()
 
     def start_round(self, number: int, options: Sequence[Mapping[str, Any]]) -> Round:
@@ -46,8 +49,9 @@ class ClientSelection:
         Rounds must be started in order.
         """
         selected = self._looked_ahead.popleft() if self._looked_ahead else next(self._rounds)
-        self.tally.add(selected)
-        self.number, self.steps = number, self._steps_of(selected)
+        if not self.is_secret:
+            self.tally.add(selected)
+        self.number, self.steps = number, steps_in(selected, self._full_steps)
         self.options = options
         return selected
 
@@ -55,16 +59,24 @@ class ClientSelection:
         """Return the server's request to a client of the current round."""
         return Request(self.number, self.steps[client], self.options, self.pattern.prox + self.pattern.dynamic)
 
+    def next_steps(self) -> dict[int, int]:
+        """Return each client's number of steps in the round that ``start_round`` will start next."""
+        if not self._looked_ahead:
+            self._looked_ahead.append(next(self._rounds))
+        return steps_in(self._looked_ahead[0], self._full_steps)
+
     def steps_ahead(self) -> Iterator[tuple[int, dict[int, int]]]:
         """Yield ``(round, steps by client)`` for this worker's clients in the current round and all later ones."""
         yield self.number, self._of_this_worker(self.steps)
         for place, number in enumerate(range(self.number + 1, self.ctx.total_steps)):
             if place == len(self._looked_ahead):
                 self._looked_ahead.append(next(self._rounds))
-            yield number, self._of_this_worker(self._steps_of(self._looked_ahead[place]))
+            yield number, self._of_this_worker(steps_in(self._looked_ahead[place], self._full_steps))
 
     def examples_drawn(self) -> int:
         """Return the total number of examples that the clients of the current round train on."""
+        if self.is_secret:
+            return round(self.pattern.workload.examples_per_update(self.ctx.facts, self.ctx.config))
         batch = self.ctx.config.batch
         return sum(self.pattern.examples_of(self.num_examples[c], batch, steps) for c, steps in self.steps.items())
 
@@ -85,11 +97,15 @@ class ClientSelection:
             "examples": examples,
         }
 
-    def _steps_of(self, selected: Round) -> dict[int, int]:
-        """Return each client's number of steps. Stragglers complete only a fraction of theirs."""
-        if not selected.parts:
-            return {c: self._full_steps[c] for c in selected.clients}
-        return {c: max(1, math.ceil(selected.parts.get(c, 1.0) * self._full_steps[c])) for c in selected.clients}
+    def _poisson_rounds(self) -> Iterator[Round]:
+        """Yield rounds that include each client independently. Each worker uses its own draw for its own clients.
+
+        With secure aggregation, all clients are invited, and each decides in secret whether to contribute.
+        """
+        stream, clients = RandomStream(), len(self.num_examples)
+        rate = 1.0 if self.pattern.secure else self.pattern.client_rate(clients)
+        while True:
+            yield Round(stream.poisson_sample(clients, rate).tolist())
 
     def _of_this_worker(self, steps: dict[int, int]) -> dict[int, int]:
         return {client: number for client, number in steps.items() if client in self.simulated_here}

@@ -122,6 +122,7 @@ class Round(NamedTuple):
     begins: Sequence[int] = ()  # the model version that each client started from; empty if all used the current one
     parts: Mapping[int, float] = {}  # the fraction of its steps that each straggler completes
     needed: Collection[int] = ()  # the model versions of clients that are still training
+    missing: Collection[int] = ()  # the clients that were invited but send no update
 
 
 class RoundStats:
@@ -235,7 +236,8 @@ class Fleet:
             last = float(ends[reported].max()) if len(reported) else 0.0
             at += last if enough or not devices.deadline_s else limit
             if len(reported):
-                return Round(sorted(asked[reported].tolist()), begun, at - begun, dict(dropped))
+                clients = sorted(asked[reported].tolist())
+                return Round(clients, begun, at - begun, dict(dropped), missing=sorted({*asked.tolist()} - {*clients}))
             at += POLL_INTERVAL_S * (not devices.deadline_s)
         raise ConfigError(
             f"No simulated device returned an update in round {number + 1} after {ATTEMPTS} attempts. The fastest "

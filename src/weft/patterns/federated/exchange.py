@@ -34,6 +34,8 @@ class ClientMean(GradientAllReduce):
     def gradients(self, update: Update) -> Update:
         update = super().gradients(update)
         replica = self.federated
+        if replica.pattern.privacy or replica.is_abandoned:  # there is no loss to report
+            replica.report.losses, replica.report.weights = [], []
         if replica.corrections is not None:
             replica.corrections.update_server(len(replica.selection.num_examples), list(update.tensors()))
         if len(replica.server.sum.per_client):
@@ -69,7 +71,7 @@ class ClientMean(GradientAllReduce):
         state = super().state() | {"tally": replica.selection.tally.state()} | replica.server.state()
         if replica.corrections is not None:
             state[CLIENTS] = replica.corrections.named(replica.corrections.server)
-        return state
+        return state if replica.budget is None else state | replica.budget.state()
 
     def own_state(self) -> dict[str, Any]:
         return {kind: kept.state() for kind, kept in self._client_states().items()}

@@ -23,8 +23,9 @@ subset of the clients, and the results do not depend on the number of workers.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
@@ -48,10 +49,11 @@ from weft.patterns.aspects import (
 )
 from weft.patterns.base import Group, Role
 from weft.patterns.facts import Facts
+from weft.patterns.federated import privacy_plan
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
-from weft.patterns.federated.settings import DEFAULT_CLIENTS, ROUNDS, FederatedOptions
+from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
 from weft.patterns.option_checks import USE_SCHEDULE
 from weft.patterns.report_sections import Section
 from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
@@ -92,6 +94,8 @@ class Federated(FederatedOptions):
         combine: The aggregation rule, as a ``Combine`` or a preset name.
         devices: The simulated devices, as a ``Devices`` or a preset name.
         personal: The personalization method, as a ``Personal`` or a preset name.
+        privacy: Differential privacy, as a ``Privacy``, "example" or "client".
+        secure: Secure aggregation, as a ``Secure`` or a bool.
 
     Raises:
         ConfigError: If an option is invalid or conflicts with another one.
@@ -154,7 +158,7 @@ class Federated(FederatedOptions):
         if least < self.combine.least:
             raise ConfigError(
                 f"combine={self.combine} needs at least {self.combine.least} clients per round, but some rounds will "
-                f"have only {least}. Sample more clients, or lower combine.f."
+                f"have only {least}. Sample more clients, or choose a rule that needs fewer."
             )
         if config.attackers >= num:
             raise ConfigError(
@@ -188,6 +192,7 @@ class Federated(FederatedOptions):
                 f"There are {config.workers} workers but only {self.drawn(num)} client{'s' * (self.drawn(num) != 1)} "
                 f"per round, so some workers would be idle. Lower --workers to {self.drawn(num)} or fewer."
             )
+        privacy_plan.check_task(self, facts, config)
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return (
@@ -204,6 +209,10 @@ class Federated(FederatedOptions):
         """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
             return "as requested"
+        if self.secure:
+            return "secure aggregation runs its protocol with each client"
+        if self.privacy.level == "example":
+            return "DP-SGD computes per-example gradients on one client at a time"
         if not facts.optimizer.is_elementwise:
             return f"{facts.optimizer.name} is not known to be an elementwise optimizer"
         if facts.running:
@@ -226,12 +235,13 @@ class Federated(FederatedOptions):
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
                 result.append(f"{name}={by}: {TOO_SMALL}.")
-        if not facts.federated.evaluated_clients:
+        result[:0] = privacy_plan.notes(self, facts.federated.noise, len(facts.federated.client_examples))
+        if not facts.federated.evaluated_clients and not self.privacy:
             result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
         if facts.running and self.personal.rule != "norms":
             result.append(
                 "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
-                "the statistics."
+                f"the statistics{', and rounds the mean of integer buffers' * bool(self.secure)}."
             )
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s) are neither sent nor trained.")
@@ -324,6 +334,14 @@ class FederatedWorkload(Workload[Federated]):
     def fixed_updates(self) -> int | None:
         return self.pattern.rounds or None
 
+    @property
+    def has_private_data(self) -> bool:
+        return bool(self.pattern.privacy)
+
+    def default_length(self, of_task: Mapping[str, float | None]) -> Mapping[str, float | None]:
+        is_long = self.pattern.privacy and (of_task.get("epochs") or 0) > PRIVATE_EPOCHS
+        return {"epochs": PRIVATE_EPOCHS} if is_long else of_task
+
     def examples_per_update(self, facts: Facts, config: Config) -> float:
         each = [self.pattern.examples_of(n, config.batch) for n in facts.federated.client_examples]
         return self.pattern.drawn(len(each)) * sum(each) / len(each)
@@ -342,6 +360,14 @@ class FederatedRecovery(Recovery[Federated]):
                 "them (use personal=tune or ditto instead)"
             )
         return ""
+
+    def longest_save_interval(self, total_steps: int) -> int:
+        """Return 1% of a private run, because repeated rounds spend the privacy budget again."""
+        return max(1, total_steps // 100) if self.pattern.privacy else total_steps
+
+    def prepare_folder(self, folder: Path, facts: Facts, config: Config, saved: object) -> None:
+        before = saved if isinstance(saved, Federated) else None if saved is None else Federated()
+        privacy_plan.open_ledger(self.pattern, folder, facts.federated.client_examples, before)
 
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.has_client_state else 0
@@ -407,6 +433,9 @@ class FederatedResolver(OptionResolver[Federated]):
             "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} per {name} ({of})",
             "stack": f"off ({alone})" if alone else f"on (up to {pattern.rows(facts)} clients are vectorized)",
         }
+
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        return privacy_plan.warnings(self.pattern, facts, config) if self.pattern.privacy else []
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         pattern = self.pattern

@@ -16,33 +16,39 @@ server optimizer.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import torch
 
 from weft.data.partition import Indices
 from weft.patterns.context import Context
-from weft.patterns.federated.aggregation import client_weights
+from weft.patterns.federated.aggregation import ClientWeights, client_weights
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
+from weft.patterns.federated.client.clipped_gradients import ClippedGradients
 from weft.patterns.federated.client.control_variates import make_corrections
+from weft.patterns.federated.client.dp_sgd import PrivateTraining
 from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.sequential import SequentialClients
 from weft.patterns.federated.client.upload import Upload
 from weft.patterns.federated.client_selection import ClientSelection
-from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
-from weft.patterns.federated.device_simulation import HOUR_S
+from weft.patterns.federated.device_simulation import HOUR_S, Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of
+from weft.patterns.federated.secure_simulation import SecureSimulation
+from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
 from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.patterns.training.client_data import clients_of, validation_indices
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
+from weft.privacy.secure_sum.server import RoundAbandoned
 
 
 class FederatedReplica(Replica):
@@ -66,9 +72,11 @@ class FederatedReplica(Replica):
         self.personal = PersonalModels(self, pattern, global_model) if pattern.personal.has_personal_params else None
         parts = self.personal if pattern.personal.parts else None
         self.upload = Upload(
+            pattern.privacy,
             make_compression(pattern.compress, self.params, staying, self.seed, ctx.total_steps),
             parts.keep_parts if parts is not None else None,
         )
+        self.budget = RunBudget(ctx, pattern) if pattern.privacy else None
         self.training = self._make_training(global_model)
         self.clients = [Client(number, own, self.training, self.upload) for number, own in enumerate(examples)]
         self.evaluation = ClientEvaluation(self, pattern, held_out, self.clients, self.personal)
@@ -76,10 +84,15 @@ class FederatedReplica(Replica):
         rows = pattern.drawn(len(examples)) if pattern.combine.robust or self.liars else 0
         self.server = FederatedServer(pattern, global_model, rows, self.corrections)
         self.optimizer = self.server.optimizer  # self.training keeps the task's optimizer
-        self.replies: Callable[[Sequence[int]], Iterator[ClientUpdates]]
-        if pattern.why_sequential(ctx.facts, ctx.total_steps):
-            self.replies = SequentialClients(self.clients, self.selection, parts, self.corrections).replies
-        else:
+        sequential = SequentialClients(self.clients, self.selection, parts, self.corrections)
+        self.secure: SecureSimulation | None = None
+        if pattern.secure:
+            updates = SecureUpdates(pattern, global_model, len(examples), ctx.facts.federated.weight_per_example)
+            self.secure = SecureSimulation(updates, ctx.link, sequential)
+        self.is_abandoned = False  # the current round of secure aggregation failed
+        self._check_budget(self.step)
+        self.replies = sequential.replies
+        if not pattern.why_sequential(ctx.facts, ctx.total_steps):
             from weft.patterns.federated.client.vectorized import VectorizedClients  # the import takes a second
 
             self.replies = VectorizedClients(self.clients, self.selection, parts, self.corrections).replies
@@ -87,7 +100,12 @@ class FederatedReplica(Replica):
     def _make_training(self, global_model: GlobalModel) -> LocalTraining:
         # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
-        return LocalTraining(
+        make: Callable[..., LocalTraining] = LocalTraining
+        if (budget := self.budget) is not None and self.pattern.privacy.level == "example":
+            method = self.ctx.facts.federated.per_example_method
+            gradients = ClippedGradients(self.task, self.model, self._load, self.pattern.privacy.clip, method)
+            make = partial(PrivateTraining, gradients=gradients, mechanism_of=lambda c: mechanism_of(budget.plan_of(c)))
+        return make(
             task=self.task,
             model=self.model,
             global_model=global_model,
@@ -119,23 +137,59 @@ class FederatedReplica(Replica):
         begun, selection = time.perf_counter(), self.selection
         selected = selection.start_round(self.step, options_of(self.training.optimizer))
         clients = [client for client in selected.clients if client in selection.simulated_here]
-        examples = [selection.num_examples[client] for client in selected.clients]
+        if self.budget is not None:
+            self.budget.charge(selection.steps)
 
-        self.server.start_round(
-            self.step, selected, client_weights(self.pattern, selected, examples, selection.request)
-        )
-        for reply in self.replies(clients):
-            self.server.receive(reply)
+        self.server.start_round(self.step, selected, self._weights(selected))
+        if self.secure is not None:
+            self._sum_securely(self.secure, selected)
+        else:
+            for reply in self.replies(clients):
+                self.server.receive(reply)
+        if self.budget is not None and self.pattern.privacy.level == "client":
+            self.server.sum.weight = 0.0
+            if self.ctx.rank == 0:  # the exchange adds up the workers' sums, so only one may contain noise
+                self.server.add_noise(mechanism_of(self.budget.plan_of(0)), len(self.clients))
         if self.personal is not None and self.pattern.personal.rule == "ditto":
             for client in clients:
                 self.personal.train_personal_model(self.clients[client], selection.request(client))
         self.server.end_round()
 
         self._warn_of_dropped_updates()
+        self._check_budget(self.step + 1)
         return self._reported(begun)
 
+    def _weights(self, selected: Round) -> ClientWeights:
+        if self.selection.is_secret:
+            equal = dict.fromkeys(selected.clients, 1 / len(self.clients))
+            return ClientWeights(equal, equal)
+        if self.secure is not None:  # clients weight their own updates, before anyone knows who will drop out
+            selected = Round(sorted([*selected.clients, *selected.missing]))
+        examples = [self.selection.num_examples[client] for client in selected.clients]
+        return client_weights(self.pattern, selected, examples, self.selection.request)
+
+    def _sum_securely(self, secure: SecureSimulation, selected: Round) -> None:
+        """Run secure aggregation. Every worker learns the sum, and rank 0 passes it on to the exchange."""
+        self.is_abandoned = False
+        try:
+            total = secure.run(self.step, selected, self.server.sum.weights.update)
+        except RoundAbandoned as error:
+            self.is_abandoned = True
+            if self.ctx.rank == 0:
+                self.ctx.emit("warning", text=f"Round {self.step + 1} was abandoned: {error.message}.")
+        else:
+            if self.ctx.rank == 0:
+                secure.updates.decode(total, self.server.sum)
+
+    def _check_budget(self, completed: int) -> None:
+        """Report the epsilon spent, and end the run if the next round would exceed the budget."""
+        if self.budget is not None:
+            self.budget.report()
+            if completed < self.ctx.total_steps:
+                self.why_ended = self.budget.why_exhausted(self.selection.next_steps())
+
     def _warn_of_dropped_updates(self) -> None:
-        if dropped := sorted(self.upload.non_finite):
+        if not self.pattern.privacy and (dropped := sorted(self.upload.non_finite)):
             what = "update of client" if len(dropped) == 1 else "updates of clients"
             text = f"Round {self.step + 1}: dropped the non-finite {what} {', '.join(map(str, dropped))}."
             self.ctx.emit("warning", text=text)
@@ -144,6 +198,8 @@ class FederatedReplica(Replica):
     def _reported(self, begun: float) -> Update:
         """Record the round's statistics, and return the sum of updates as a gradient."""
         total, report = self.server.sum, self.report
+        if self.is_abandoned:
+            total.weight = 1.0  # the exchange needs a positive weight, but the server will not step
         self.total_examples, self.drawn = 1.0, total.weight
         report.losses, report.weights = [total.loss], [total.weight]
         report.examples = self.selection.examples_drawn()
@@ -152,9 +208,12 @@ class FederatedReplica(Replica):
         return Update({name: Dense(t) for name, t in gradients}, total.weight, self.step, self.ctx.rank)
 
     def step_optimizer(self) -> None:
-        self.server.step()
+        if not self.is_abandoned:
+            self.server.step()
 
     def evaluate(self) -> dict[str, float]:
+        if self.budget is not None:
+            self.budget.report(precise=True)
         metrics = super().evaluate()
         if self.ctx.facts.federated.evaluated_clients:
             metrics |= self.evaluation.evaluate(list(metrics))

@@ -1,4 +1,4 @@
-"""The "Rounds" and "Clients" sections of a run's report."""
+"""The "Privacy", "Rounds" and "Clients" sections of a run's report."""
 
 from __future__ import annotations
 
@@ -17,8 +17,25 @@ if TYPE_CHECKING:
 
 def sections(options: FederatedOptions, events: Iterable[Event]) -> Sequence[Section]:
     """Build the sections from the latest round statistics and per-client evaluation."""
-    told = {e.kind: e.values for e in events if e.kind in ("clients", "rounds")}
-    return [*about_rounds(options, told.get("rounds")), *about_clients(options, told.get("clients"))]
+    events = [e for e in events if e.kind in ("clients", "rounds", "privacy")]
+    told = {e.kind: e.values for e in events}
+    return [
+        *about_privacy(events),
+        *about_rounds(options, told.get("rounds")),
+        *about_clients(options, told.get("clients")),
+    ]
+
+
+def about_privacy(events: Sequence[Event]) -> Sequence[Section]:
+    if not (spent := [event for event in events if event.kind == "privacy"]):
+        return ()
+    last, rounds = spent[-1].values, [event.values["round"] for event in spent]
+    lines = [
+        Line("spent", rounds, [event.values["epsilon"] for event in spent], dots=True),
+        Line("budget", [0, max(rounds)], [last["budget"]] * 2),
+    ]
+    text = f"The run has spent epsilon {last['epsilon']:.3f} of {last['budget']:g}. {last['text']}"
+    return [Section("Privacy", text, [Chart("Privacy budget", "round", lines, y_label="epsilon", from_zero=True)])]
 
 
 def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) -> Sequence[Section]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,6 +20,7 @@ from weft.patterns.training.compression_plan import CompressionPlan
 if TYPE_CHECKING:
     from weft.config import Config
 
+SECURE_BYTES_PER_PEER = 140
 ROUNDS_PER_RNG = 64  # rounds per random generator, because creating one takes as long as sampling a round
 
 
@@ -48,7 +49,14 @@ def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) 
     slow = dict(zip(rng.choice(cohort, num_slow, replace=False).tolist(), rng.random(num_slow).tolist(), strict=True))
     if options.partial:
         return Round(cohort, parts=slow)
-    return Round([client for client in cohort if client not in slow], dropped={"slow": num_slow})
+    return Round([client for client in cohort if client not in slow], dropped={"slow": num_slow}, missing=sorted(slow))
+
+
+def steps_in(selected: Round, full_steps: Sequence[int]) -> dict[int, int]:
+    """Return each client's number of steps in a round. Stragglers complete only a fraction of their ``full_steps``."""
+    if not selected.parts:
+        return {c: full_steps[c] for c in selected.clients}
+    return {c: max(1, math.ceil(selected.parts.get(c, 1.0) * full_steps[c])) for c in selected.clients}
 
 
 def mean_stragglers(options: FederatedOptions, clients: int) -> float:
@@ -73,6 +81,9 @@ def client_traffic(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
         whole if by == NONE else CompressionPlan(by, shared, of_gradients=False).payload_bytes()
         for by in (options.compress_values, options.compress)
     )
+    if options.secure:  # 32 bits per parameter, 64 per buffer element, and keys and shares for each other client
+        sent = sum(4 * math.prod(p.shape) for p in facts.params if p.trainable) + facts.running_bytes
+        sent += SECURE_BYTES_PER_PEER * options.invited(len(facts.federated.client_examples))
     corrections = whole * options.control
     return running + received + corrections, running + sent + corrections
 

@@ -21,6 +21,8 @@ from weft.patterns.training.optimizers.optimizer_state import (
     optimizer_state_by_name,
     options_of,
 )
+from weft.privacy.accounting import Mechanism
+from weft.privacy.noise import RandomStream
 
 
 class FederatedServer:
@@ -47,6 +49,14 @@ class FederatedServer:
     def receive(self, updates: ClientUpdates) -> None:
         if updates.clients:
             self.sum.add(updates)
+
+    def add_noise(self, mechanism: Mechanism, clients: int) -> None:
+        """Make the sum private at the client level. Each of the ``clients`` must have had the weight 1 / clients.
+
+        The total weight becomes the expected one, because dividing by the real one would reveal who took part.
+        """
+        RandomStream().add_noise(self.sum.sums, mechanism.noise_multiplier * self.pattern.privacy.clip / clients)
+        self.sum.weight = mechanism.rate
 
     def end_round(self) -> None:
         """Finish the sums, and write the mean of the clients' running buffers to the model."""

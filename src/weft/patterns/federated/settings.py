@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, STANDALONE_CODECS, parse
@@ -12,8 +12,18 @@ from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
+from weft.patterns.federated.privacy_options import Privacy, Secure
 
 DEFAULT_CLIENTS = 10  # the default number of clients
+PRIVATE_EPOCHS = 20  # the longest default run under differential privacy, because longer runs need more noise
+NESTED: dict[str, Any] = {
+    "server": Server,
+    "combine": Combine,
+    "devices": Devices,
+    "personal": Personal,
+    "privacy": Privacy,
+    "secure": Secure,
+}
 ROUNDS = 10  # the minimum number of rounds that the suggested options aim for
 
 
@@ -101,13 +111,27 @@ class FederatedOptions(Pattern):
         default=Personal(),
         metadata={"doc": "Personalization method. Set its fields with personal.epochs= etc."},
     )
+    privacy: Privacy = field(
+        default=Privacy(),
+        metadata={"doc": "Differential privacy. Set privacy.epsilon=, privacy.delta= and privacy.clip=."},
+    )
+    secure: Secure = field(
+        default=Secure(),
+        metadata={
+            "doc": "Secure aggregation: the server learns only the sum. Set secure.threshold= and secure.range=."
+        },
+    )
 
     def __post_init__(self) -> None:
-        for name, kind in (("server", Server), ("combine", Combine), ("devices", Devices), ("personal", Personal)):
+        secure: object = self.secure
+        if isinstance(secure, bool):
+            object.__setattr__(self, "secure", Secure(secure))
+        for name, kind in NESTED.items():
             if isinstance(preset := getattr(self, name), str):  # the Python API also accepts preset names
                 if preset not in kind.presets:
                     raise UnknownName.of(f"{name} of federated", preset, kind.presets)
                 object.__setattr__(self, name, kind.presets[preset])
+        self._check_protection()
         for name, value, least in (
             ("clients", self.clients, 0),
             ("sample", self.sample, 0),
@@ -190,6 +214,45 @@ class FederatedOptions(Pattern):
                     f"{name}={strength} is invalid. Use a positive number such as 0.01, or 0 to disable it."
                 )
 
+    def _check_protection(self) -> None:
+        """Reject the options that would break the guarantee of differential privacy or of secure aggregation."""
+        privacy, secure, per_client = bool(self.privacy), bool(self.secure), self.privacy.level == "client"
+        uncovered = "the privacy accounting does not cover"
+        for applies, option, why in (
+            (privacy, "control", f"{uncovered} the control variates, which are computed without noise"),
+            (privacy, "dynamic", f"{uncovered} the corrections that clients keep between rounds"),
+            (privacy, "normalise", f"{uncovered} rescaled updates"),
+            (privacy, "buffer", f"{uncovered} asynchronous rounds"),
+            (privacy, "combine", "robust rules cannot tell noise from an attack, and the accounting assumes a sum"),
+            (privacy, "personal", "personalized models are trained and evaluated without noise"),
+            (per_client, "compress", "a lossy codec can push an update beyond the clipping norm"),
+            (per_client, "stragglers", "the accounting requires each client to be sampled independently"),
+            (per_client, "devices", "the accounting requires each client to be sampled independently"),
+            (per_client and self.weights == "examples", "weights", "one large client could outweigh the noise"),
+            (secure, "combine", "a robust rule needs the individual updates, and the server sees only their sum"),
+            (secure, "compress", "masked updates are random numbers, and a lossy codec would break their sum"),
+            (secure, "buffer", "the masks cancel only among the clients of one synchronous round"),
+            (secure, "control", "the control variates would reach the server unmasked"),
+            (secure, "dynamic", "the server's correction needs a second, unweighted sum"),
+            (
+                secure,
+                "normalise",
+                "its weights depend on which clients drop out, which is unknown when they are masked",
+            ),
+        ):
+            if applies and (value := getattr(self, option)) != getattr(FederatedOptions, option):
+                raise Incompatible(
+                    f"{option}={value} is not supported with {self.protection}, because {why}. Remove one of the "
+                    "options."
+                )
+        if per_client and self.secure.range != Secure.range:
+            raise Incompatible("secure.range has no effect with privacy=client, where privacy.clip sets it. Remove it.")
+
+    @property
+    def protection(self) -> str:
+        """The privacy options that are turned on, as they are written on the command line."""
+        return " and ".join(f"{name}={value}" for name in ("privacy", "secure") if (value := getattr(self, name)))
+
     @property
     def corrects_drift(self) -> bool:
         """Whether clients keep a drift correction between rounds (SCAFFOLD or FedDyn)."""
@@ -198,12 +261,22 @@ class FederatedOptions(Pattern):
     @property
     def counts(self) -> str:
         """The client weighting with "auto" resolved: "examples" or "uniform"."""
-        alike = self.combine.robust or self.dynamic > 0
+        alike = self.combine.robust or self.dynamic > 0 or self.privacy.level == "client"
         return ("uniform" if alike else "examples") if self.weights == "auto" else self.weights
 
     def drawn(self, clients: int) -> int:
         """Return the number of client updates per round, given the total number of ``clients``."""
         return self.buffer or self.concurrency(clients)
+
+    def invited(self, clients: int) -> int:
+        """Return the most clients that exchange keys in a round of secure aggregation, including later dropouts."""
+        if self.privacy.level == "client":
+            return clients  # all take part, so that the sample stays secret
+        return min(clients, math.ceil(self.drawn(clients) * self.devices.over))
+
+    def client_rate(self, clients: int) -> float:
+        """Return the probability with which client-level privacy samples each of the ``clients`` in a round."""
+        return self.drawn(clients) / clients
 
     def concurrency(self, clients: int) -> int:
         """Return the number of clients that train concurrently, given the total number of ``clients``."""
@@ -237,7 +310,8 @@ class FederatedOptions(Pattern):
         server += [f"combined by {self.combine}"] * self.combine.robust
         personal = [str(self.personal)] * (self.personal.rule != "none")
         parts += [f"FedBuff ({self.buffer})"] * (self.buffer > 0)
-        return ", ".join([*(parts or ["FedAvg"]), *server, *personal])
+        private = [f"{self.privacy}-level privacy"] * bool(self.privacy) + ["secure aggregation"] * bool(self.secure)
+        return ", ".join([*(parts or ["FedAvg"]), *server, *personal, *private])
 
     @property
     def uses_error_feedback(self) -> bool:

@@ -148,7 +148,9 @@ def preflight(
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
     writes = step.writes or evaluation.writes
-    tried = TriedTask(task, config, model, optimizer, schedule, batch_of, held_out, beside, bool(step.sparse), writes)
+    tried = TriedTask(
+        task, config, model, optimizer, schedule, batch_of, some[0], held_out, beside, bool(step.sparse), writes
+    )
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)

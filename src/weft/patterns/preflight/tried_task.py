@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.config import Config
+from weft.data.partition import Indices
 from weft.task import Task
 
 
@@ -22,6 +23,7 @@ class TriedTask(NamedTuple):
     optimizer: torch.optim.Optimizer
     schedule: LRScheduler | None
     batch: Callable[[int], Any]  # builds a training batch of the given size
+    load: Callable[[Indices], Any]  # builds the training batch with the given indices
     held_out: Any  # a small validation batch
     beside: int  # the number of other workers that will compute on this host at the same time
     has_sparse_gradients: bool

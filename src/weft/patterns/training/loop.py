@@ -60,11 +60,11 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(step_on_scores, replica.schedule))
     memory, watched = replica.memory, min(ctx.total_steps, replica.step + MEMORY_STEPS)
     with contextlib.closing(exchange):
-        ended = replica.step == ctx.total_steps
+        ended = replica.step == ctx.total_steps or bool(replica.why_ended)
         if ended or ctx.scoreboard.is_due(replica.step):  # resumed before this step's evaluation or stop
-            yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point)
+            yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point, why_ended=replica.why_ended)
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
-        while replica.step < ctx.total_steps:
+        while not ended:
             meter.begin()
             report = replica.report = StepReport()
             if memory is not None:
@@ -75,7 +75,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             replica.apply(update)
             del update  # free these gradients before the next step allocates its own
             exchange.parameters(replica.step)
-            ended = replica.step == ctx.total_steps
+            ended = replica.step == ctx.total_steps or bool(replica.why_ended)
             if ended or exchange.stop:
                 exchange.flush()
             meter.end(report)
@@ -84,4 +84,4 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 if ended or exchange.stop or replica.step == watched:
                     report.memory = (memory.peak_bytes, memory.held_bytes)
                     memory = None
-            yield SafePoint(replica.step, exchange.stop, ended, report, *at_safe_point)
+            yield SafePoint(replica.step, exchange.stop, ended, report, *at_safe_point, why_ended=replica.why_ended)

@@ -62,6 +62,8 @@ class Replica(WorkerModel):
     why_buffers_fixed = ""
     #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
     background_groups: Collection[str] = ()
+    #: Why training must end before the last step. All ranks must set it in the same step.
+    why_ended = ""
 
     def __init__(
         self, ctx: Context, *, accumulate: int = 1, autocast: str = "none", chain: Sequence[Transform] = ()

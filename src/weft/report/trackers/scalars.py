@@ -69,6 +69,8 @@ def _values(event: Event) -> dict[str, float | None]:
             return {f"usage/{name}/{who}": value for name, value in values.items() if name != "pid"}
         case "eval":
             return {f"eval/{name}": value for name, value in values.items()}
+        case "privacy":
+            return {"privacy/epsilon": values["epsilon"]}
         case "log":
             return dict(values)
     return {}

@@ -36,15 +36,6 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         raise CheckpointError(f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {cure}.") from error
 
 
-def fsync_directory(path: Path) -> None:
-    """Make new and renamed entries of the directory ``path`` survive a power failure."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def _free_bytes(path: Path) -> int:
     return shutil.disk_usage(next(p for p in (path, *path.absolute().parents) if p.exists())).free
 

@@ -15,8 +15,9 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from weft.config import fsync_directory
 from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint
-from weft.resilience.checkpoint.disk import fsync_directory, writing
+from weft.resilience.checkpoint.disk import writing
 from weft.resilience.checkpoint.parts import Part, check_name, read_tensors, write_tensors
 from weft.resilience.checkpoint.state import Json, State, decode, encode, encode_meta
 from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
@@ -29,17 +30,23 @@ class SequentialClients:
 
         An update shares memory with the model, so it is only valid until the iterator advances.
         """
-        global_model, parts = self.clients[0].training.global_model, self.personal_parts
         for client in clients:
-            if client in global_model.late:
-                global_model.load_version(global_model.late[client])
-            if parts is not None:
-                parts.enter(client)
-            if self.corrections is not None:
-                self.corrections.start_clients([client])
-            yield self.clients[client].reply(self.selection.request(client), self.corrections)
-            if parts is not None:
-                parts.leave()
-            if client in global_model.late:
-                global_model.load_version(self.selection.number)
-            global_model.restore()
+            with self.turn_of(client) as reply:
+                yield reply()
+
+    @contextmanager
+    def turn_of(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
+        """Give the model to one client, and yield the function that trains it and returns its reply."""
+        global_model, parts = self.clients[0].training.global_model, self.personal_parts
+        if client in global_model.late:
+            global_model.load_version(global_model.late[client])
+        if parts is not None:
+            parts.enter(client)
+        if self.corrections is not None:
+            self.corrections.start_clients([client])
+        yield lambda: self.clients[client].reply(self.selection.request(client), self.corrections)
+        if parts is not None:
+            parts.leave()
+        if client in global_model.late:
+            global_model.load_version(self.selection.number)
+        global_model.restore()

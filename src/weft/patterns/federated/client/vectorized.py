@@ -22,6 +22,7 @@ from weft.errors import TaskError
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client.personalization import PersonalModels
+from weft.patterns.federated.client.task_loss import TOLERANCE, Loss
 from weft.patterns.federated.client.traced_graph import Traced, compiled, simplified
 from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
 from weft.patterns.federated.client_selection import ClientSelection
@@ -30,20 +31,7 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.task import Task, count_examples
 
-#: The tolerance for per-example gradients, relative to their largest magnitude. It also applies to losses.
-TOLERANCE = {torch.float64: 1e-9, torch.float32: 1e-3}
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
-
-
-class Loss(nn.Module):
-    """The task's loss wrapped as a module, so that ``functional_call`` can substitute the parameters."""
-
-    def __init__(self, task: Task, model: nn.Module) -> None:
-        super().__init__()
-        self.task, self.model = task, model
-
-    def forward(self, batch: Any) -> Tensor:
-        return self.task.loss(self.model, batch)
 
 
 class VectorizedStep:
