@@ -27,6 +27,7 @@ class RandomStream:
 
     def __init__(self, key: bytes | None = None) -> None:
         self._cipher = Cipher(algorithms.AES(os.urandom(32) if key is None else key), modes.CTR(bytes(16))).encryptor()
+        self._unused = torch.empty(0, dtype=torch.float64)  # sampled ahead, because small samples are slow
 
     def read(self, count: int) -> bytes:
         return self._cipher.update(bytes(count))
@@ -49,11 +50,15 @@ class RandomStream:
         A single floating-point sample can take only certain values, which lets an attacker rule out inputs. Each result
         is therefore the scaled sum of several samples (Holohan and Braghin 2021, arXiv 2107.10138).
         """
-        result = torch.empty(count, dtype=torch.float64)
-        for part in result.split(CHUNK) if count else ():
-            uniform = torch.from_numpy(self.uniform(TERMS * len(part))).view(TERMS, -1)
-            torch.sum(uniform.mul_(2).sub_(1).erfinv_(), 0, out=part)
-        return result.mul_(math.sqrt(2 / TERMS))
+        if (ready := len(self._unused)) < count:
+            values = torch.empty(max(count, ready + CHUNK), dtype=torch.float64)
+            values[:ready] = self._unused
+            for part in values[ready:].split(CHUNK):
+                uniform = torch.from_numpy(self.uniform(TERMS * len(part))).view(TERMS, -1)
+                torch.sum(uniform.mul_(2).sub_(1).erfinv_(), 0, out=part).mul_(math.sqrt(2 / TERMS))
+            self._unused = values
+        result, self._unused = self._unused[:count], self._unused[count:]
+        return result
 
     def add_noise(self, tensors: Sequence[Tensor], std: float) -> None:
         """Add independent Gaussian noise to every element of ``tensors``, in place."""

@@ -7,29 +7,39 @@ influence the gradient of another, whatever the model does.
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.func import functional_call, grad, vmap
+from torch.func import vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
-from weft.patterns.federated.client.task_loss import TOLERANCE, Loss
+from weft.patterns.federated.client.task_loss import TOLERANCE
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.exchange import trainable
 from weft.patterns.update import EPSILON
 from weft.task import Task
 
-#: From fastest to slowest. "factored" is "vmap" without building the per-example gradients of Linear weights.
+#: From fastest to slowest. "factored" is "vmap", but derives the gradients of Linear and Conv2d layers from their
+#: inputs and output gradients. It never builds the per-example gradients of Linear weights.
 Method = Literal["factored", "vmap", "loop"]
 CHUNK_BYTES = 32 << 20  # the memory for the per-example gradients that are computed at once
 PROBE_EXAMPLES = 4
+
+
+class Layer(NamedTuple):
+    """A Linear or Conv2d layer that processes one row or image per example, and the names of its parameters."""
+
+    module: nn.Module
+    weight: str
+    bias: str | None  # None unless it is trainable
+    output_shape: torch.Size  # for one example
 
 
 class ClippedGradients:
@@ -46,8 +56,8 @@ class ClippedGradients:
         self, task: Task, model: nn.Module, load: Callable[[Indices], Any], clip: float, method: Method = "loop"
     ) -> None:
         self.task, self.model, self.load, self.clip, self.method = task, model, load, clip, method
-        self.params, self._loss = trainable(model), Loss(task, model)
-        self._layers: dict[str, nn.Linear] | None = None if method == "factored" else {}
+        self.params = trainable(model)
+        self._layers: list[Layer] | None = None if method == "factored" else []
 
     @torch.no_grad()
     def __call__(self, indices: Indices) -> list[Tensor]:
@@ -59,7 +69,8 @@ class ClippedGradients:
         elif len(indices):
             if self._layers is None:
                 self._layers = self._factorable_layers(self.load(indices[:1]))
-            nbytes = sum(p.nbytes for name, p in self.params.items() if name not in self._layers)
+            linear = {layer.weight for layer in self._layers if isinstance(layer.module, nn.Linear)}
+            nbytes = sum(p.nbytes for name, p in self.params.items() if name not in linear)
             size = max(1, CHUNK_BYTES // max(1, nbytes))
             for begin in range(0, len(indices), size):
                 self._add(sums, *self._of_many(self.load(indices[begin : begin + size]), self._layers))
@@ -80,12 +91,13 @@ class ClippedGradients:
         total = norm(torch.stack(norms, 1))
         scale = (self.clip / (total + EPSILON)).clamp_(max=1.0)
         finite = total.isfinite()
-        kept = slice(None) if finite.all() else finite
-        scale = scale[kept]
+        if not finite.all():
+            scale, rows = scale[finite], {name: each[finite] for name, each in rows.items()}
+            factored = {name: (outputs[finite], inputs[finite]) for name, (outputs, inputs) in factored.items()}
         for name, each in rows.items():
-            sums[name].add_((scale.to(each) @ each[kept]).view(sums[name].shape))
+            sums[name].add_((scale.to(each) @ each).view(sums[name].shape))
         for name, (outputs, inputs) in factored.items():
-            sums[name].addmm_((outputs[kept] * scale.to(outputs)[:, None]).T, inputs[kept])
+            sums[name].addmm_((outputs * scale.to(outputs)[:, None]).T, inputs)
 
     @torch.enable_grad()
     def _of_one(self, batch: Any) -> dict[str, Tensor]:
@@ -96,51 +108,98 @@ class ClippedGradients:
         return {name: gradient[None] for name, gradient in zip(live, gradients, strict=True)}
 
     def _of_many(
-        self, batch: Any, layers: Mapping[str, nn.Linear]
+        self, batch: Any, layers: Sequence[Layer]
     ) -> tuple[dict[str, Tensor], dict[str, tuple[Tensor, Tensor]]]:
-        """Compute per-example gradients under ``vmap``, as the arguments of ``_add``.
+        """Compute per-example gradients, as the arguments of ``_add``.
 
-        The weight gradient of a Linear layer is the outer product of its output gradient and its input. The output
-        gradient is obtained as the gradient of a zero that is added to the output.
+        Each example gets its own view of the parameters outside ``layers``, and its own zero that is added to the
+        output of each layer. The losses are computed under ``vmap``, and one ordinary backward pass then yields the
+        gradients of all views and zeros. That has less overhead than ``vmap(grad(...))``.
         """
         leaves, spec = tree_flatten(batch)
+        covered = {name for layer in layers for name in (layer.weight, layer.bias)}
+        others = [name for name in self.params if name not in covered]
+        shared = [self.params[layer.weight].new_zeros(layer.output_shape) for layer in layers]
+        shared += [self.params[name].detach() for name in others]
+        own = [each.expand(len(leaves[0]), *each.shape).requires_grad_() for each in shared]
+        called: list[Layer] = []
 
-        def loss_of(params: Any, zeros: Any, example: Sequence[Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
-            inputs: dict[str, Tensor] = {}
+        def loss_of(*tensors: Tensor) -> tuple[Tensor, ...]:
+            inputs: list[Tensor] = []
 
-            def record(name: str, layer: nn.Module, args: Any, output: Tensor) -> Any:
-                if name in inputs:
-                    raise RuntimeError(f"The layer of {name!r} is called more often than in the first batch.")
-                inputs[name] = args[0].reshape(-1)
-                return output + zeros[name]
+            def record(k: int, module: nn.Module, args: Any, output: Tensor) -> Tensor:
+                if layers[k] in called or output.shape != layers[k].output_shape:
+                    raise RuntimeError(f"The layer of {layers[k].weight!r} was used differently in the first batch.")
+                called.append(layers[k])
+                inputs.append(args[0])
+                return output + tensors[k]
 
-            with _hooked(layers, record):
-                one = tree_unflatten([leaf[None] for leaf in example], spec)
-                return functional_call(self._loss, params, (one,)), inputs
+            views = {self.params[name]: view for name, view in zip(others, tensors[len(layers) :])}
+            with _hooked([layer.module for layer in layers], record), _substituted(self.model, views):
+                return self.task.loss(self.model, tree_unflatten(tensors[len(own) :], spec)), *inputs
 
-        params = {f"model.{name}": p.detach() for name, p in self.params.items() if name not in layers}
-        zeros = {name: layer.weight.new_zeros(layer.out_features) for name, layer in layers.items()}
-        per_example = vmap(grad(loss_of, (0, 1), has_aux=True), (None, None, 0), randomness="different")
-        (full, outputs), inputs = per_example(params, zeros, leaves)
-        factored = {name: (outputs[name], inputs[name].to(outputs[name])) for name in inputs}
-        return {name.removeprefix("model."): gradient for name, gradient in full.items()}, factored
+        with torch.enable_grad():
+            losses, *inputs = vmap(loss_of, randomness="different")(*own, *(leaf[:, None] for leaf in leaves))
+            gradients = torch.autograd.grad(losses.sum(), own, materialize_grads=True)
+        full, factored = dict(zip(others, gradients[len(layers) :], strict=True)), {}
+        for layer, x in zip(called, inputs, strict=True):
+            outputs = gradients[layers.index(layer)]
+            if isinstance(conv := layer.module, nn.Conv2d):
+                outputs = outputs.reshape(len(x), conv.out_channels, -1)  # (examples, out, positions)
+                full[layer.weight] = outputs @ _patches(conv, x.to(outputs))
+                outputs = outputs.sum(2)
+            else:
+                outputs = outputs.reshape(len(x), -1)
+                factored[layer.weight] = outputs, x.reshape(len(x), -1).to(outputs)
+            if layer.bias:
+                full[layer.bias] = outputs
+        return full, factored
 
-    def _factorable_layers(self, batch: Any) -> dict[str, nn.Linear]:
-        """Return the Linear layers that process exactly one row of a one-example batch, by the name of their weight."""
-        modules = {f"{name}.weight".lstrip("."): module for name, module in self.model.named_modules()}
-        layers = {name: each for name, each in modules.items() if type(each) is nn.Linear and name in self.params}
-        rows = Counter[str]()
-        with _hooked(layers, lambda name, layer, args, output: rows.update({name: output.shape[:-1].numel()})):
+    def _factorable_layers(self, batch: Any) -> list[Layer]:
+        """Return the Linear and plain Conv2d layers that process exactly one row or image of a one-example batch."""
+        modules = {f"{name}.".lstrip("."): each for name, each in self.model.named_modules() if _is_plain(each)}
+        shapes: list[list[torch.Size]] = [[] for _ in modules]
+        with _hooked([*modules.values()], lambda k, module, args, output: shapes[k].append(output.shape)):
             self.task.loss(self.model, batch)
-        return {name: layer for name, layer in layers.items() if rows[name] == 1}
+        layers = []
+        for (prefix, module), seen in zip(modules.items(), shapes, strict=True):
+            weight, bias, dims = f"{prefix}weight", f"{prefix}bias", 3 if isinstance(module, nn.Conv2d) else 1
+            if weight in self.params and len(seen) == 1 and seen[0][:-dims].numel() == 1:
+                layers.append(Layer(module, weight, bias if bias in self.params else None, seen[0]))
+        return layers
+
+
+def _is_plain(module: nn.Module) -> bool:
+    if type(module) is nn.Conv2d:
+        return module.groups == 1 and module.padding_mode == "zeros" and not isinstance(module.padding, str)
+    return type(module) is nn.Linear
+
+
+def _patches(conv: nn.Conv2d, images: Tensor) -> Tensor:
+    """Return the inputs of each output position, with shape (examples, positions, in * kernel elements)."""
+    x = F.pad(images.reshape(len(images), *images.shape[-3:]), [int(conv.padding[k]) for k in (1, 1, 0, 0)])
+    for dim, size, stride, dilation in zip((2, 3), conv.kernel_size, conv.stride, conv.dilation, strict=True):
+        x = x.unfold(dim, (size - 1) * dilation + 1, stride)[..., ::dilation]  # faster than F.unfold on a CPU
+    return x.permute(0, 1, 4, 5, 2, 3).reshape(len(x), -1, x.shape[2] * x.shape[3]).mT
 
 
 @contextlib.contextmanager
-def _hooked(layers: Mapping[str, nn.Module], hook: Callable[..., Any]) -> Iterator[None]:
-    """Call ``hook(name, layer, args, output)`` after the forward pass of each layer."""
+def _hooked(modules: Sequence[nn.Module], hook: Callable[..., Any]) -> Iterator[None]:
+    """Call ``hook(index, module, args, output)`` after the forward pass of each module."""
     with contextlib.ExitStack() as hooks:
-        for name, layer in layers.items():
-            hooks.enter_context(layer.register_forward_hook(partial(hook, name), prepend=True))
+        for k, module in enumerate(modules):
+            hooks.enter_context(module.register_forward_hook(partial(hook, k), prepend=True))
+        yield
+
+
+@contextlib.contextmanager
+def _substituted(model: nn.Module, views: Mapping[nn.Parameter, Tensor]) -> Iterator[None]:
+    """Replace parameters temporarily. ``functional_call`` fails to restore a module that is registered twice."""
+    with contextlib.ExitStack() as undo:
+        for module in model.modules() if views else ():
+            params: dict[str, Any] = module._parameters
+            undo.callback(params.update, dict(params))
+            params.update({name: views[p] for name, p in params.items() if p in views})
         yield
 
 
