@@ -227,6 +227,57 @@ class Remembering(Regression):
         return super().loss(model, batch)
 
 
+class Centering(nn.Linear):
+    center = None
+
+    def forward(self, x):
+        if self.center is None:
+            self.center = x.detach().mean(0)
+        return super().forward(x - self.center)
+
+
+class LazilyCentered(Regression):
+    def model(self):
+        return Centering(6, 1)
+
+
+class Mixup(Regression):
+    def loss(self, model, batch):
+        order, share = torch.randperm(len(batch[0])), float(torch.rand(())) if model.training else 1.0
+        return super().loss(model, [share * each + (1 - share) * each[order] for each in batch])
+
+
+class Squeezing(Regression):
+    def loss(self, model, batch):
+        return nn.functional.binary_cross_entropy_with_logits(model(batch[0]).squeeze(), batch[1][:, 0].sigmoid())
+
+
+class Freezing(Regression):
+    def loss(self, model, batch):
+        model[0].requires_grad_(False)
+        return super().loss(model, batch)
+
+
+class Attending(Regression):
+    """It has dropout, weight normalization and a cached mask, none of which depends on other examples."""
+
+    def model(self):
+        width = 8 if self.private_data else 9
+        return nn.Sequential(
+            nn.utils.parametrizations.weight_norm(nn.Linear(6, width)), nn.Dropout(), nn.Linear(width, 1)
+        )
+
+    def loss(self, model, batch):
+        if not hasattr(self, "mask"):
+            self.mask = torch.ones(6)
+        return super().loss(model, [nn.functional.dropout(batch[0] * self.mask), batch[1]])
+
+
+@pytest.mark.full
+def test_harmless_randomness_and_caches_are_accepted(tmp_path):
+    assert run(tmp_path, Attending(), privacy="example").model(task=Attending())[2].in_features == 8
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -266,6 +317,10 @@ def test_bad_options_are_rejected_with_the_reason(options, message):
         (Normalized(track=False), {"privacy": "example"}, "mixes the examples"),
         (Mixing(), {"privacy": "example"}, "mixes the examples"),
         (Remembering(), {"privacy": "client"}, "changes .*mean"),
+        (LazilyCentered(), {"privacy": "client"}, "changes model.center"),
+        (Mixup(), {"privacy": "example"}, "mixes the examples"),
+        (Squeezing(), {"privacy": "example"}, "one example at a time"),
+        (Freezing(), {"privacy": "example"}, "still add noise"),
     ],
 )
 def test_bad_input_fails_before_anything_is_released(tmp_path, task, options, message):

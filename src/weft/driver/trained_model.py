@@ -21,7 +21,7 @@ from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
 from weft.resilience.scoreboard import Best, Scores
 from weft.task import Task
-from weft.task_loading import load_task
+from weft.task_loading import load_task, mark_private
 
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
@@ -61,6 +61,9 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
             task = load_task(task)
+        config = folder.config()
+        if registry.build(config.pattern, config.pattern_options).workload.has_private_data:
+            mark_private(task)
         seed_everything(key_int(seed, "data"))
         task.data()
         seed_everything(key_int(seed, "init"))

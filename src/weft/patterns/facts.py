@@ -169,6 +169,7 @@ class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
     moves_parameter: str = ""  # creating the optimizer gives a parameter new storage
     reassigns_parameter: str = ""  # the optimizer's step does that, with p.data = ...
     freezes_parameter: str = ""  # the loss freezes a parameter
+    carries_data: str = ""  # the attribute in which the loss stores data; only checked if the data is private
     sets_optimizer_option: str = ""  # the loss sets one, such as the learning rate
 
 

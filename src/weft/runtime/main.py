@@ -39,7 +39,7 @@ from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
 from weft.serialization.bounded_json import decode_json
 from weft.task import Task
-from weft.task_loading import load_task
+from weft.task_loading import load_task, mark_private
 
 
 def learn_facts(seat: ProcessHandle) -> None:
@@ -69,7 +69,7 @@ def task_of(config: Config) -> Task:
     """Load the run's task, and tell it if its examples must stay private."""
     task = load_task(config.task)
     if pattern_of(config).workload.has_private_data:
-        object.__setattr__(task, "private_data", True)  # the task may be a frozen dataclass
+        mark_private(task)
     return task
 
 

@@ -51,6 +51,10 @@ def load_task(ref: TaskRef) -> Task:
     return task
 
 
+def mark_private(task: Task) -> None:
+    object.__setattr__(task, "private_data", True)  # the task may be a frozen dataclass
+
+
 def load_class(target: str) -> type:
     """Import the class that ``target`` names. Raises TaskError unless it derives from ``Task``."""
     place, colon, name = target.rpartition(":")

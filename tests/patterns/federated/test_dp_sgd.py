@@ -123,7 +123,7 @@ class Tied(nn.Linear):
 
 class Reuses(nn.Sequential):
     def forward(self, x):
-        return self[0](x) + self[0].weight.square().sum()
+        return self[0](x) + 1e-9 * self.training * self[0].weight.square().sum()
 
 
 class Branches(nn.Linear):
@@ -136,9 +136,18 @@ class Branches(nn.Linear):
     [
         (lambda: nn.Sequential(nn.Linear(6, 9), nn.Dropout(), nn.Linear(9, 1)), "factored"),
         (lambda: Tied(6, 2), "factored"),  # a subclass is not factored
-        (lambda: Reuses(nn.Linear(6, 1)), "vmap"),
+        (lambda: Reuses(nn.Linear(6, 1)), "factored"),
+        (lambda: nn.Sequential(*[nn.Linear(6, 6)] * 2, nn.Linear(6, 1)), "factored"),
+        (
+            lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), nn.Conv2d(1, 1, 2, (1, 2), (0, 1), (1, 3)), nn.Flatten()),
+            "factored",
+        ),
         (lambda: Branches(6, 1), "loop"),
     ],
 )
 def test_the_preflight_picks_a_method_that_is_right_for_the_model(make, method):
-    assert fastest_method(Regression(), make().double(), setup()[3], 12) == method
+    model, load = make().double(), setup()[3]
+    assert fastest_method(Regression(), model, load, 12) == method
+    if not any(isinstance(each, nn.Dropout) for each in model.modules()):
+        found, expected = (ClippedGradients(Regression(), model, load, 1.0, m)(np.arange(12)) for m in (method, "loop"))
+        torch.testing.assert_close(found, expected, rtol=0, atol=1e-13)

@@ -435,7 +435,11 @@ class FederatedResolver(OptionResolver[Federated]):
         }
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:
-        return privacy_plan.warnings(self.pattern, facts, config) if self.pattern.privacy else []
+        return (
+            privacy_plan.warnings(self.pattern, facts, config, len(facts.federated.client_examples))
+            if self.pattern.privacy
+            else []
+        )
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         pattern = self.pattern

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import numpy as np
 from msgspec.structs import replace
-from torch import nn
 
 from weft.errors import Incompatible
 from weft.patterns.facts import Facts
-from weft.patterns.federated.client.clipped_gradients import fastest_method
+from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method
 from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
+from weft.patterns.preflight.private_data import mixes_examples
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.parameter_replacement import optimizer_parameters
-from weft.task import count_examples
+from weft.task import Task, count_examples
+
+UNEQUAL_WEIGHTS = (
+    "The task's loss is not a plain mean over the examples of a batch. Run the task without privacy on public data to "
+    "see the details."
+)
+IGNORED_WEIGHTS = (
+    "Under privacy=example, every example counts equally, whatever num_examples returns. A loss that divides by the "
+    "sum of its class weights loses those weights. To keep them, use reduction='sum' and divide by the batch size."
+)
 
 
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
@@ -37,9 +47,12 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         found = replace(found, weight_per_example=weight or 1.0)
     if pattern.privacy:
         pattern.check(facts, tried.config)  # before the slow calibration
-        check_for_privacy(pattern, tried)
+        check_for_privacy(pattern, tried, facts)
         found = replace(found, evaluated_clients=0, noise=plan_noise(pattern, facts, tried.config))
-        facts = replace(facts, notes={})  # they are computed from the data
+        warnings = [UNEQUAL_WEIGHTS if text == facts.about_loss else text for text in facts.warnings]  # it quotes data
+        if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
+            warnings.append(IGNORED_WEIGHTS)
+        facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
     if pattern.privacy.level == "example":
         method = fastest_method(task, model, tried.load, facts.train_examples or 0)
         found = replace(found, per_example_method=method)
@@ -54,20 +67,29 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     return replace(facts, federated=found)
 
 
-def check_for_privacy(pattern: Federated, tried: TriedTask) -> None:
+def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> None:
     """Raise Incompatible if data could influence training other than through the clipped gradients or updates."""
-    task, model = tried.task, tried.model
-    for name, module in model.named_modules():
-        is_batch_norm = isinstance(module, nn.modules.batchnorm._BatchNorm)
-        if pattern.privacy.level == "example" and is_batch_norm and (module.training or module.running_mean is None):
-            raise Incompatible(
-                f"privacy=example is not supported for a model with BatchNorm ({name!r}), because it mixes the "
-                "examples of a batch. Use GroupNorm or LayerNorm."
-            )
+    task, model, name = tried.task, tried.model, type(tried.task).__name__
     before = AttributeState(task, model)
     task.loss(model, tried.batch(max(2, tried.config.batch - 1)))
-    if changed := before.changed():
+    if path := facts.side_effects.carries_data or next(iter(before.changed()), ""):
         raise Incompatible(
-            f"privacy={pattern.privacy} is not supported, because {type(task).__name__}.loss changes {changed[0]}, "
-            "which could carry data from one call to the next without noise. Make the loss free of side effects."
+            f"privacy={pattern.privacy} is not supported, because {name}.loss changes {path}, which could carry data "
+            "from one call to the next without noise. Make the loss free of side effects."
         )
+    if pattern.privacy.level != "example":
+        return
+    examples = facts.train_examples or 0
+    if mixes_examples(task, model, tried.load, examples):
+        raise Incompatible(
+            f"privacy=example computes a gradient for each example separately, but {name}.loss mixes the examples of "
+            "a batch, as BatchNorm, mixup and in-batch negatives do. Make it a mean of per-example losses, or use "
+            "privacy=client."
+        )
+    try:
+        ClippedGradients(task, model, tried.load, 1.0)(np.arange(min(examples, PROBE_EXAMPLES)))
+    except Exception as error:
+        raise Incompatible(
+            f"privacy=example passes one example at a time to {name}.loss, which failed with {type(error).__name__}: "
+            f"{error}. A common cause is squeeze() without a dimension. Use squeeze(-1) instead."
+        ) from error

@@ -73,8 +73,7 @@ class RunBudget:
         self._report_at = begun + (time.monotonic() - begun) / REPORT_SHARE
 
     def state(self) -> dict[str, int]:
-        self._report_at = 0.0
-        self.report()
+        self.report(precise=self.ctx.stop_requested())
         return {RELEASES: self.ledger.releases if self.ledger is not None else 0}
 
     def _costs(self, steps: Mapping[int, int]) -> dict[str, tuple[NoisePlan, int]]:

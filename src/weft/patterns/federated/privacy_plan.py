@@ -17,7 +17,8 @@ from weft.privacy.ledger import Ledger
 
 NOT_COVERED = (
     "Not covered by epsilon: the clients' numbers of examples, the validation metrics, preprocessing in the task's "
-    "data(), and any choice between runs or checkpoints. Training losses and per-client metrics are withheld."
+    "data(), the timings and warnings in the run's logs, and any choice between runs or checkpoints. Training losses, "
+    "per-client metrics and pictures are withheld."
 )
 
 
@@ -61,6 +62,8 @@ def check_model(options: FederatedOptions, facts: Facts) -> None:
         )
     if writes := facts.side_effects.writes_parameter:
         raise Incompatible(f"{writes}, which bypasses the clipping of {privacy}. Let only the optimizer change it.")
+    if freezes := facts.side_effects.freezes_parameter:
+        raise Incompatible(f"{freezes}, but {privacy} would still add noise to it. Freeze it in model() instead.")
     if options.privacy.level == "example" and facts.about_loss:
         raise Incompatible(
             f"{privacy} computes a gradient for each example separately, but the task's loss mixes the examples of a "
@@ -123,7 +126,7 @@ def _span(values: list[float]) -> str:
     return " to ".join(dict.fromkeys(f"{value:.3g}" for value in (min(values), max(values))))
 
 
-def warnings(options: FederatedOptions, facts: Facts, config: Config) -> list[str]:
+def warnings(options: FederatedOptions, facts: Facts, config: Config, clients: int) -> list[str]:
     """Return warnings about settings that weaken the guarantee, or that are unlikely to give a useful model."""
     result = []
     chosen = {
@@ -137,10 +140,11 @@ def warnings(options: FederatedOptions, facts: Facts, config: Config) -> list[st
             "does not cover that, so the validation examples are not protected."
         )
     if options.privacy.level == "client" and facts.federated.noise:
-        clients = options.drawn(len(facts.federated.client_examples))
+        clients = options.drawn(clients)
         if (multiplier := facts.federated.noise[0].noise_multiplier) > clients:
             result.append(
-                f"With only {clients} clients per round, the noise in each parameter (multiplier {multiplier:.3g}) "
+                f"With only {clients} client{'s' * (clients != 1)} per round, the noise in each parameter "
+                f"(multiplier {multiplier:.3g}) "
                 "exceeds the norm of all updates together. privacy=example suits a few clients better."
             )
     return result

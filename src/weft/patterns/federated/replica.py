@@ -204,12 +204,18 @@ class FederatedReplica(Replica):
         report.losses, report.weights = [total.loss], [total.weight]
         report.examples = self.selection.examples_drawn()
         report.compute_s = time.perf_counter() - begun - report.data_s
+        if self.selection.is_secret:  # the time spent loading would reveal which clients were sampled
+            report.compute_s, report.data_s = report.compute_s + report.data_s, 0.0
         gradients = zip(self.params, total.sums, strict=True)
         return Update({name: Dense(t) for name, t in gradients}, total.weight, self.step, self.ctx.rank)
 
     def step_optimizer(self) -> None:
         if not self.is_abandoned:
             self.server.step()
+
+    def draw(self) -> None:
+        if not self.pattern.privacy:  # a picture may show training examples
+            super().draw()
 
     def evaluate(self) -> dict[str, float]:
         if self.budget is not None:

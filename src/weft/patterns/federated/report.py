@@ -34,7 +34,7 @@ def about_privacy(events: Sequence[Event]) -> Sequence[Section]:
         Line("spent", rounds, [event.values["epsilon"] for event in spent], dots=True),
         Line("budget", [0, max(rounds)], [last["budget"]] * 2),
     ]
-    text = f"The run has spent epsilon {last['epsilon']:.3f} of {last['budget']:g}. {last['text']}"
+    text = "After {round} rounds, the run has spent epsilon {epsilon:.3f} of {budget:g}. {text}".format(**last)
     return [Section("Privacy", text, [Chart("Privacy budget", "round", lines, y_label="epsilon", from_zero=True)])]
 
 

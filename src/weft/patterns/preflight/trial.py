@@ -39,6 +39,7 @@ from weft.patterns.preflight.optimizer import (
     momentum_before,
     monitored_metric,
 )
+from weft.patterns.preflight.private_data import carried_data
 from weft.patterns.preflight.step_cost import measure_step_cost
 from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.patterns.preflight.tried_task import TriedTask
@@ -105,6 +106,9 @@ def preflight(
         data = drop_small_clients(data, task, config, pattern, least)
     batch_of = partial(representative_batch, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
+    carries = ""
+    if pattern.workload.has_private_data:
+        carries = carried_data(task, partial(place_model, device=device, casting=casting), *probe_source(data, batches))
     buffers = BufferWriteDetector(model, name)
     # With a single local batch, the optimizer may read whatever the loss has stored.
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
@@ -204,6 +208,7 @@ def preflight(
             reassigns_parameter=step.reassigns,
             sets_optimizer_option=step.sets,
             freezes_parameter=step.freezes,
+            carries_data=carries,
         ),
         **before_step,
     )

@@ -7,9 +7,10 @@ influence the gradient of another, whatever the model does.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, cast, get_args
 
 import numpy as np
 import torch
@@ -19,12 +20,12 @@ from torch.func import vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
-from weft.patterns.federated.client.task_loss import TOLERANCE
+from weft.patterns.federated.client.functional import TOLERANCE, substituted
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.exchange import trainable
 from weft.patterns.update import EPSILON
-from weft.task import Task
+from weft.task import Task, count_examples
 
 #: From fastest to slowest. "factored" is "vmap", but derives the gradients of Linear and Conv2d layers from their
 #: inputs and output gradients. It never builds the per-example gradients of Linear weights.
@@ -65,7 +66,8 @@ class ClippedGradients:
         sums = {name: torch.zeros_like(p) for name, p in self.params.items()}
         if self.method == "loop":
             for k in range(len(indices)):
-                self._add(sums, self._of_one(self.load(indices[k : k + 1])), {})
+                if count_examples(self.task, batch := self.load(indices[k : k + 1])):
+                    self._add(sums, self._of_one(batch), {})
         elif len(indices):
             if self._layers is None:
                 self._layers = self._factorable_layers(self.load(indices[:1]))
@@ -103,9 +105,8 @@ class ClippedGradients:
     def _of_one(self, batch: Any) -> dict[str, Tensor]:
         loss = self.task.loss(self.model, batch)
         check_loss(loss, self.task)
-        live = {name: p for name, p in self.params.items() if p.requires_grad}  # the loss may freeze some
-        gradients = torch.autograd.grad(loss, list(live.values()), materialize_grads=True)
-        return {name: gradient[None] for name, gradient in zip(live, gradients, strict=True)}
+        gradients = torch.autograd.grad(loss, list(self.params.values()), materialize_grads=True)
+        return {name: gradient[None] for name, gradient in zip(self.params, gradients, strict=True)}
 
     def _of_many(
         self, batch: Any, layers: Sequence[Layer]
@@ -135,7 +136,7 @@ class ClippedGradients:
                 return output + tensors[k]
 
             views = {self.params[name]: view for name, view in zip(others, tensors[len(layers) :])}
-            with _hooked([layer.module for layer in layers], record), _substituted(self.model, views):
+            with _hooked([layer.module for layer in layers], record), substituted(self.model, views):
                 return self.task.loss(self.model, tree_unflatten(tensors[len(own) :], spec)), *inputs
 
         with torch.enable_grad():
@@ -156,17 +157,37 @@ class ClippedGradients:
         return full, factored
 
     def _factorable_layers(self, batch: Any) -> list[Layer]:
-        """Return the Linear and plain Conv2d layers that process exactly one row or image of a one-example batch."""
+        """Return the Linear and plain Conv2d layers that process exactly one row or image of a one-example batch.
+
+        A layer is left out if anything else uses its parameters, such as a penalty or a tied layer.
+        """
         modules = {f"{name}.".lstrip("."): each for name, each in self.model.named_modules() if _is_plain(each)}
         shapes: list[list[torch.Size]] = [[] for _ in modules]
-        with _hooked([*modules.values()], lambda k, module, args, output: shapes[k].append(output.shape)):
-            self.task.loss(self.model, batch)
+        with (
+            _hooked([*modules.values()], lambda k, module, args, output: shapes[k].append(output.shape)),
+            torch.enable_grad(),
+        ):
+            uses = _count_uses(self.task.loss(self.model, batch))
         layers = []
         for (prefix, module), seen in zip(modules.items(), shapes, strict=True):
             weight, bias, dims = f"{prefix}weight", f"{prefix}bias", 3 if isinstance(module, nn.Conv2d) else 1
-            if weight in self.params and len(seen) == 1 and seen[0][:-dims].numel() == 1:
+            is_sole_user = all(uses[p] <= 1 for p in module.parameters())
+            if weight in self.params and is_sole_user and len(seen) == 1 and seen[0][:-dims].numel() == 1:
                 layers.append(Layer(module, weight, bias if bias in self.params else None, seen[0]))
         return layers
+
+
+def _count_uses(loss: Tensor) -> Counter[Tensor]:
+    """Return the number of operations in the autograd graph of ``loss`` that read each parameter."""
+    uses, seen, nodes = Counter[Tensor](), set[Any](), [loss.grad_fn] if loss.grad_fn else []
+    while nodes:
+        for child, _ in nodes.pop().next_functions:
+            if hasattr(child, "variable"):
+                uses[cast(Any, child).variable] += 1
+            elif child is not None and child not in seen:
+                seen.add(child)
+                nodes.append(child)
+    return uses
 
 
 def _is_plain(module: nn.Module) -> bool:
@@ -192,17 +213,6 @@ def _hooked(modules: Sequence[nn.Module], hook: Callable[..., Any]) -> Iterator[
         yield
 
 
-@contextlib.contextmanager
-def _substituted(model: nn.Module, views: Mapping[nn.Parameter, Tensor]) -> Iterator[None]:
-    """Replace parameters temporarily. ``functional_call`` fails to restore a module that is registered twice."""
-    with contextlib.ExitStack() as undo:
-        for module in model.modules() if views else ():
-            params: dict[str, Any] = module._parameters
-            undo.callback(params.update, dict(params))
-            params.update({name: views[p] for name, p in params.items() if p in views})
-        yield
-
-
 def fastest_method(task: Task, model: nn.Module, load: Callable[[Indices], Any], examples: int) -> Method:
     """Return the fastest method that gives the same gradients as the loop on a few of the ``examples``."""
     if task.collate is not None:  # padding to the longest example would let one example change another's input
@@ -216,6 +226,6 @@ def fastest_method(task: Task, model: nn.Module, load: Callable[[Indices], Any],
                 found, expected = candidate(indices), ClippedGradients(task, model, load, 1.0)(indices)
             largest = max(float(each.abs().max()) for each in expected if each.numel())
             close = partial(torch.allclose, rtol=0, atol=TOLERANCE[expected[0].dtype] * largest / 10)
-            if all(map(close, found, expected)) and all(p.requires_grad for p in candidate.params.values()):
+            if all(map(close, found, expected)):
                 return candidate.method
     return "loop"

@@ -7,13 +7,13 @@ examples, so clients with different batch sizes can be stacked.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, grad_and_value, vmap
+from torch.func import grad_and_value, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
@@ -21,8 +21,8 @@ from weft.data.partition import Indices
 from weft.errors import TaskError
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
+from weft.patterns.federated.client.functional import TOLERANCE, substituted
 from weft.patterns.federated.client.personalization import PersonalModels
-from weft.patterns.federated.client.task_loss import TOLERANCE, Loss
 from weft.patterns.federated.client.traced_graph import Traced, compiled, simplified
 from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
 from weft.patterns.federated.client_selection import ClientSelection
@@ -37,8 +37,8 @@ PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
 class VectorizedStep:
     """A traced function that computes the gradients and losses of stacked models, each on its own batch."""
 
-    def __init__(self, loss: Loss, names: Sequence[str]) -> None:
-        self.loss, self.names = loss, [f"model.{name}" for name in names]
+    def __init__(self, task: Task, model: nn.Module, params: Iterable[nn.Parameter]) -> None:
+        self.task, self.model, self.params = task, model, list(params)
         self._traced: dict[tuple[torch.Size, ...], Traced] = {}
 
     def __call__(
@@ -59,17 +59,18 @@ class VectorizedStep:
         return gradients, losses
 
     def _trace(self, spec: Any, given: Sequence[Tensor]) -> Traced:
-        def one(params: dict[str, Tensor], leaves: Sequence[Tensor], weights: Tensor) -> Tensor:
+        def one(params: Sequence[Tensor], leaves: Sequence[Tensor], weights: Tensor) -> Tensor:
             def of_example(*parts: Tensor) -> Tensor:
                 batch = tree_unflatten([part[None] for part in parts], spec)
-                return cast(Tensor, functional_call(self.loss, params, (batch,)))
+                with substituted(self.model, dict(zip(self.params, params, strict=True))):
+                    return self.task.loss(self.model, batch)
 
             return (vmap(of_example)(*leaves) * weights).sum()
 
         def flat(*tensors: Tensor) -> tuple[Tensor, ...]:
-            params, (*leaves, weights) = tensors[: len(self.names)], tensors[len(self.names) :]
-            gradients, losses = vmap(grad_and_value(one))(dict(zip(self.names, params, strict=True)), leaves, weights)
-            return *gradients.values(), losses
+            params, (*leaves, weights) = tensors[: len(self.params)], tensors[len(self.params) :]
+            gradients, losses = vmap(grad_and_value(one))(params, leaves, weights)
+            return *gradients, losses
 
         return compiled(simplified(make_fx(flat)(*given), given), given)
 
@@ -84,7 +85,7 @@ def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], An
     leaves, spec = tree_flatten(batch(2 * PROBE_BATCH_SIZE))
     if not all(isinstance(leaf, Tensor) and leaf.dim() and len(leaf) == 2 * PROBE_BATCH_SIZE for leaf in leaves):
         return "a batch does not consist only of tensors with one row per example"
-    step = VectorizedStep(Loss(task, model), list(params))
+    step = VectorizedStep(task, model, params.values())
     with torch.no_grad():
         twice = [torch.stack([p.detach()] * 2) for p in params.values()]
     try:
@@ -128,7 +129,7 @@ class VectorizedClients:
         self.personal_parts, self.corrections = personal_parts, corrections
         rows = selection.pattern.rows(selection.ctx.facts)
         self.turns = GroupBatches(training, selection, [client.examples for client in clients], rows)
-        self.step = VectorizedStep(Loss(training.task, training.model), list(self.global_model.named))
+        self.step = VectorizedStep(training.task, training.model, self.global_model.named.values())
         self.step_optimizer = unwrapped_step(training.optimizer)
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
         self.groups = [[places[id(p)] for p in group["params"]] for group in training.optimizer.param_groups]

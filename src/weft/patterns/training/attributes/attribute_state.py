@@ -127,6 +127,10 @@ class AttributeState:
             for each in changed_locations(self.baseline[name], now, own[name])
         ]
 
+    def changed_values(self) -> dict[str, Any]:
+        """Return a comparable form of each changed attribute, by path. Tensors are compared by a sample of values."""
+        return {each.path: _comparable(each.value) for each in self.places()}
+
     def optimizer_tensors(self) -> list[str]:
         """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""
         marks = self._snapshots()
@@ -413,6 +417,16 @@ def tensors_in(mark: Snapshot, path: str) -> Iterator[str]:
         yield path
     for key, part in (mark.parts or {}).items():
         yield from tensors_in(part, child_path(path, key))
+
+
+def _comparable(value: Any) -> Any:
+    if isinstance(value, Tensor | np.ndarray):
+        return str(sampled(torch.as_tensor(value)).tolist())
+    if isinstance(value, Mapping):
+        return [_comparable(item) for item in value.items()]
+    if isinstance(value, list | tuple):
+        return [_comparable(item) for item in value]
+    return repr(value) if isinstance(value, (*PLAIN, np.generic)) else type(value)
 
 
 def child_path(path: str, key: Any) -> str:
