@@ -35,6 +35,9 @@ rounds       At an evaluation, totals so far: rounds, reported (client updates),
              are 101 quantiles of the clients' participation counts and dataset sizes, relative to the mean.
 privacy      The differential privacy spent so far: round (counting repeated ones), epsilon, budget (the limit on
              epsilon), delta, text (the guarantee).
+site         From `weft serve`: text, about a site that connects or leaves. The first one also has the address.
+sites        connected (the names of the sites), waiting (those that the server is waiting for).
+participation  At an evaluation: updates (the number of each site's updates that were used).
 mixed        From each peer, when all peers average their models: at (the step), digest (of the average), taken (each
              contributor's number, exchanges and total weight since the previous average).
 agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).

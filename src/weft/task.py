@@ -82,7 +82,8 @@ class Task(ABC):
     #: The validation metric that a ReduceLROnPlateau from ``schedule`` monitors. The default is "loss", or, with
     #: mode="max", the first metric whose goal is "max".
     schedule_metric: str = ""
-    #: Weft sets this before it calls ``data`` if the run is differentially private. ``data`` must then not compute
+    #: Weft sets this before it calls ``data`` at a real site or under differential privacy. ``data`` must then not
+    #: compute
     #: anything from several examples, such as a mean for standardization or a vocabulary. Use public constants instead.
     private_data: ClassVar[bool] = False
 

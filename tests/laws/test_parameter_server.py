@@ -752,7 +752,7 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
         pytest.param(
             ParameterServer(),
             {"faults": [weft_testing.throttle(2, 10**6)], "link": "shm", "cluster": "local"},
-            "Fault 'throttle'.*'shm'.*--link tcp",
+            "Fault 'throttle'.*--link shm.*--link tcp",
             marks=pytest.mark.multiprocess,
         ),
     ],

@@ -143,7 +143,7 @@ def test_sweeping_spares_the_living() -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "rate", "words"), [(0, None, "number=0"), (2, "fast", "'fast'"), (251, None, "251")]
+    ("number", "rate", "words"), [(0, None, "Cannot create 0 virtual hosts"), (2, "fast", "'fast'"), (251, None, "251")]
 )
 def test_what_is_not_possible_is_refused(number: int, rate: str | None, words: str) -> None:
     with pytest.raises(ConfigError, match=words), hosts(number, rate=rate):

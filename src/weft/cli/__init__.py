@@ -6,7 +6,7 @@ import sys
 
 import typer
 
-from weft.cli import listings, many_runs, run_folders, scripts, training
+from weft.cli import listings, many_runs, run_folders, scripts, sites, training
 from weft.cli.exit_status import exit_status_of
 
 app = typer.Typer(
@@ -25,6 +25,8 @@ for command in (
     many_runs.tune,
     training.resume,
     training.join,
+    sites.serve,
+    sites.site,
     training.key,
     training.probe,
     run_folders.diff,

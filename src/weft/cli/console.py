@@ -77,9 +77,9 @@ def open_terminal(as_json: bool, quiet: bool) -> Iterator[Terminal]:
         raise
 
 
-def echo(text: object, stderr: bool = False) -> None:
+def echo(text: object, stderr: bool = False, flush: bool = False) -> None:
     """Print plain text, with control characters escaped."""
-    print(escape_controls(str(text)), file=sys.stderr if stderr else sys.stdout)
+    print(escape_controls(str(text)), file=sys.stderr if stderr else sys.stdout, flush=flush)
 
 
 def print_json(value: dict[str, Any]) -> None:

@@ -62,7 +62,7 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
             t = [*t, data_option(data)]
         if compress is not None:
             o = [*o, f"compress={compress}"]
-        session, config = _open(task, t, pattern, o, cluster, settings)
+        session, config = open_run(task, t, pattern, o, cluster, settings)
         with session, open_terminal(json_, is_follower(config.cluster)) as terminal:
             act(config, session, terminal, run_dir)
 
@@ -181,19 +181,25 @@ def join(
         print_json(dataclasses.asdict(stay))
 
 
-def key(file: Annotated[Path, typer.Argument(help="The key file to create.", metavar="FILE")]) -> None:
+def key(
+    file: Annotated[Path, typer.Argument(help="The key file to create.", metavar="FILE")],
+    name: Annotated[
+        str | None, typer.Option(help="Create the key of this site or server, for `weft site` and `weft serve`.")
+    ] = None,
+) -> None:
     """Create a key file for runs that other hosts join.
 
     Copy the file to each host. With --key, only workers that have the file can join, and all traffic is encrypted.
+    A key with a --name stays on its machine, and only FILE.pub is shared.
     """
+    from weft.comm.identity import Party
     from weft.comm.tls import make_key
 
-    make_key(file)
-    PipedConsole(stderr=True).print(
-        f"Wrote {file}. Copy it to each host, and pass --key {file} to `weft run` and `weft join`.",
-        markup=False,
-        soft_wrap=True,
-    )
+    make_key(file, name)
+    text = f"Wrote {file}. Copy it to each host, and pass --key {file} to `weft run` and `weft join`."
+    if name:
+        text = f"Wrote {file}, which stays here, and {file}.pub to share. Fingerprint: {Party.read(file).fingerprint}"
+    PipedConsole(stderr=True).print(text, markup=False, soft_wrap=True)
 
 
 @takes_settings(("link", "device", "threads", "deadline_s", "insecure"))
@@ -227,7 +233,7 @@ def probe(
         terminal.show_probe(lambda say: driver.probe(config, session, terminal, say))
 
 
-def _open(
+def open_run(
     task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
 ) -> tuple[Any, Any]:
     """Return a cluster session and the run's config.

@@ -21,36 +21,51 @@ from weft.errors import ConfigError
 from weft.machine.descriptors import wait_ready
 
 YEARS = 10
+PARTY_NAME, PUBLIC_SUFFIX = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", ".pub"
+PARTY_HOST = "party.weft.invalid"  # the host name in every named certificate, which is pinned and needs no real one
 RECORD_BYTES = 16 << 10  # maximum plaintext size of a TLS record
 CERTIFICATE = re.compile(r"^-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL | re.MULTILINE)
 
 
-def make_key(path: Path) -> None:
-    """Write a new key file that only its owner can read. Raise ConfigError if it exists or cannot be written."""
+def make_key(path: Path, name: str | None = None) -> None:
+    """Write a new key file that only its owner can read. Raise ConfigError if it exists or cannot be written.
+
+    With a ``name``, the key belongs to one site or server, and its certificate is also written to a .pub file.
+    """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "weft")])
+    if name is not None and not re.fullmatch(PARTY_NAME, name):
+        raise ConfigError(
+            f"--name {name!r} is invalid. Use up to 63 ASCII letters, digits, and the characters - _ and ."
+        )
+    key, serial = ec.generate_private_key(ec.SECP256R1()), x509.random_serial_number()
+    attributes = [x509.NameAttribute(x509.NameOID.COMMON_NAME, name or "weft")]
+    if name:  # TLS looks up trusted certificates by their subject, so each needs its own
+        attributes.append(x509.NameAttribute(x509.NameOID.SERIAL_NUMBER, f"{serial:x}"))
     now = datetime.datetime.now(datetime.UTC)
-    certificate = (
+    builder = (
         x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
+        .subject_name(x509.Name(attributes))
+        .issuer_name(x509.Name(attributes))
         .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
+        .serial_number(serial)
         .not_valid_before(now - datetime.timedelta(days=1))  # allows for clock skew
         .not_valid_after(now + datetime.timedelta(days=365 * YEARS))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .sign(key, hashes.SHA256())
+        .add_extension(x509.BasicConstraints(ca=not name, path_length=None if name else 0), critical=True)
     )
+    if name:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(PARTY_HOST)]), critical=False)
+    certificate = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     secret = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     try:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(secret + certificate.public_bytes(serialization.Encoding.PEM))
+            file.write(secret + certificate)
+        if name:
+            Path(f"{path}{PUBLIC_SUFFIX}").write_bytes(certificate)
     except FileExistsError:
         raise ConfigError(
             f"{path} already exists, and replacing it would lock out everyone who has the old key. Use another name, "

@@ -180,6 +180,11 @@ class Workload(Aspect[P_co]):
         """Whether nothing may be computed from the training examples, except by training on them."""
         return False
 
+    @property
+    def has_remote_data(self) -> bool:
+        """Whether the run's own processes have no data. The pattern's preflight must define ``facts_without_data``."""
+        return False
+
     def default_length(self, of_task: Mapping[str, float | None]) -> Mapping[str, float | None]:
         """Return the "steps" or "epochs" of a run for which the user sets neither, given the task's default."""
         return of_task

@@ -188,6 +188,7 @@ class NoisePlan(NamedTuple):
 
 class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
     client_examples: list[int] = []  # the number of training examples of each client
+    sites: list[str] = []  # the names of real sites, which take the place of simulated clients
     evaluated_clients: int = 0  # clients that also have validation examples
     personal_params: list[str] = []  # parameters that each client keeps to itself
     is_tensor_dataset: bool = False  # the training set is a TensorDataset with the default collation

@@ -9,6 +9,7 @@ from typing import Any
 from weft.errors import UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.base import Pattern
+from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
@@ -31,7 +32,7 @@ def build(name: str, options: Mapping[str, Any]) -> Pattern:
     """
     if name not in PATTERNS:
         raise UnknownName.of("pattern", name, PATTERNS)
-    cls = PATTERNS[name]
+    cls = DeployedFederated if name == Federated.name and "sites" in options else PATTERNS[name]
     inner = {o: _nested(cls, o, options[o]) for o in cls.nests if o in options}
     return construct(cls, {**options, **inner}, f"pattern {name!r}")
 

@@ -107,10 +107,14 @@ def plan_size(plan: Plan) -> str:
 def plan_length(plan: Plan) -> str:
     if not plan.steps:
         return "set by the script" + (f", {plan.batch:,} examples per step" if plan.batch else "")
+    if "sites" in plan.choices:
+        return f"{format_count(plan.steps)} rounds, with batches of {plan.batch:,} examples"
     text = f"{format_count(plan.steps)} steps of {plan.batch:,} examples"
     return text if plan.epochs is None else f"{text} = {format_count(plan.epochs)} epoch{'s' * (plan.epochs != 1)}"
 
 
 def plan_examples(plan: Plan) -> str:
+    if "sites" in plan.choices:
+        return "the data stays at the sites"
     train = "a stream of" if plan.train_examples is None else format_count(plan.train_examples)
     return f"{train} training examples, {format_count(plan.test_examples)} for validation"

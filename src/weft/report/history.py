@@ -231,7 +231,7 @@ def describe(event: Event) -> str | None:
             return format_view(values)
         case "failed":
             return str(values["cause"])
-        case "warning":
+        case "warning" | "site":
             return str(values["text"])
         case "stopped":
             return str(values["reason"])

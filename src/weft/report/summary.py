@@ -173,6 +173,7 @@ class Summary:
         self.saves: list[Event] = []
         self.agreed: Event | None = None  # the latest time that the peers averaged their models
         self.privacy: Event | None = None  # the latest report of the privacy budget spent
+        self.sites: Event | None = None  # which sites are connected, and which the server is waiting for
         self.balances: list[tuple[int, list[int]]] = []  # (step, local batch sizes from that step on)
         self.restarts: list[int] = []  # the step that each restart rolled back to
         self.failures: list[Event] = []  # in the current attempt, root cause first
@@ -204,6 +205,8 @@ class Summary:
                 self.agreed = event
             case "privacy":
                 self.privacy = event
+            case "sites":
+                self.sites = event
             case "quorum":
                 if self.missing_workers:
                     self._marks.clear()  # the wait must not count toward the time left

@@ -40,6 +40,7 @@ from weft.report.formatting import (
 from weft.report.lines import LineBuffer
 from weft.report.summary import RESULT_KEYS, SHARES, Summary, number
 from weft.report.widgets import SHARE_STYLES, Curve, LabeledRows, Progress, share_bar
+from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
 
@@ -210,7 +211,7 @@ class LiveView:
         elif not self._live and waited >= LINE_EVERY_S:
             for member, line in self._lines.unfinished.items():
                 self._print_output(member, line)
-            if self.summary.members or self.summary.missing_workers:
+            if self.summary.members or self.summary.missing_workers or self.summary.sites:
                 self._print_plain(self._line())
             self._shown = self._clock()
 
@@ -236,6 +237,8 @@ class LiveView:
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
                 return Text(f"up to {values['most']} workers can join with: {command}")
+            case "site":
+                return Text(sanitize(values["text"]))
             case "joined":
                 return Text(f"step {step}: worker {values['member']} joined from {values['host']}", "bold")
             case "left":
@@ -267,6 +270,8 @@ class LiveView:
         progress = f"step {s.step}/{self.plan.steps} ({format_share(s.step / max(1, self.plan.steps))})"
         if s.missing_workers:
             return f"{progress}  {self._waiting()}"
+        if s.sites is not None and not s.members:
+            return f"{progress}  {_sites(s.sites)}"
         parts = [
             progress,
             f"loss {format_metric(s.loss)}" if s.privacy is None else _spent(s.privacy),
@@ -275,6 +280,8 @@ class LiveView:
         ]
         if s.agreed is not None:
             parts.append(f"consensus distance {format_metric(number(s.agreed.values['distance']))}")
+        if s.sites is not None:
+            parts[-1] = _sites(s.sites)
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
 
     def _waiting(self) -> str:
@@ -296,6 +303,8 @@ class LiveView:
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
+        if s.sites is not None and not s.members:
+            return Group(title, Text(_sites(s.sites), "yellow"))
         if not s.members:
             up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} processes are up", "dim")
             return Group(title, up, *self._unfinished())
@@ -312,6 +321,8 @@ class LiveView:
         rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
         if s.agreed is not None:
             rows.append(("peers", _agreement(s.agreed)))
+        if s.sites is not None:
+            rows.append(("sites", _sites(s.sites)))
         if s.balances:
             rows.append(("local batch", _shares_of_batch(s)))
         return Group(title, LabeledRows(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
@@ -465,6 +476,11 @@ def _note(name: str, value: float, loss: float) -> str:
         return text
     gap = value - loss
     return f"{abs(gap):.2f} {'below' if gap >= 0 else 'ABOVE'} {text}" if math.isfinite(gap) else text
+
+
+def _sites(status: Event) -> str:
+    connected, waiting = (", ".join(status.values[key]) for key in ("connected", "waiting"))
+    return f"connected: {connected or 'none'}" + f" · waiting for: {waiting}" * bool(waiting)
 
 
 def _spent(privacy: Event) -> str:

@@ -126,7 +126,7 @@ def _nested(annotation: Any, value: Any, what: str) -> Any:
     base: dict[str, Any] = {}
     if "kind" in given:
         presets: Mapping[str, Any] = getattr(annotation, "presets", {})
-        kind = given.pop("kind")
+        kind: Any = given.pop("kind")
         kind = str(kind).lower() if kind in (True, False, "True", "False") else kind
         if kind not in presets:
             raise UnknownName.of(what, str(kind), presets)

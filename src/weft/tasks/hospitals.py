@@ -126,6 +126,8 @@ class Hospitals(Task):
             raise ConfigError("scaling=pooled would release statistics of private records. Use scaling=public.")
         is_public = self.private_data or self.scaling == "public"
         x = (figures - TYPICAL) / SPREAD if is_public else (figures - figures[train].mean(0)) / figures[train].std(0)
+        if is_public:  # group the records by hospital, as they would be if each had its own file
+            train = np.flatnonzero(train)[np.argsort(site[train], kind="stable")]
         self.owners, self.held_out_owners = site[train], site[held_out]
         sets = ((torch.from_numpy(x[which]).float(), torch.from_numpy(malignant[which])) for which in (train, held_out))
         first, second = (TensorDataset(*each) for each in sets)

@@ -108,7 +108,7 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
     """Return each worker's local batch size, or an empty list for federated runs, where it depends on the clients."""
     if facts.owned:
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
-    if facts.federated.client_examples:
+    if facts.federated.client_examples or facts.federated.sites:
         return []
     num = pattern.workload.num_local_batches(config.workers)
     shares = (pattern.workload.local_batch_of(rank, config.workers) for rank in range(config.workers))

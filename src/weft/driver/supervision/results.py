@@ -248,6 +248,8 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
 
 def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
     config = prepared.config
+    if prepared.pattern.workload.has_remote_data:  # the server does not see how the sites spend their time
+        return ""
     setting = Setting(
         transport=prepared.links[0].transport,
         cores=max(1, int(usable_cores())),

@@ -37,7 +37,7 @@ class ClientSelection:
         self.steps: dict[int, int] = {}  # by client, for the current round
         self.options: Sequence[Mapping[str, Any]] = ()
         self._full_steps = [pattern.steps_of(number, ctx.config.batch) for number in num_examples]
-        self._rounds = itertools.islice(iter_rounds(pattern, ctx.facts, ctx.config), first_round, None)
+        self._rounds: Iterator[Round] = itertools.islice(iter_rounds(pattern, ctx.facts, ctx.config), first_round, None)
         self.is_secret = pattern.privacy.level == "client"  # the accounting relies on nobody knowing the sample
         if self.is_secret:
             self._rounds = self._poisson_rounds()

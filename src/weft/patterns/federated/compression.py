@@ -26,7 +26,7 @@ class Part(NamedTuple):
 
 
 class ClientCompression:
-    """A simulated compressed transfer of parameters or updates between the server and the clients.
+    """A compressed transfer of parameters or updates between the server and the clients.
 
     Args:
         params: The model's trainable parameters.
@@ -61,6 +61,7 @@ class ClientCompression:
         #: The error-feedback residuals of each client, by part.
         self.unsent = ClientState(held) if feedback and spec.choice.biased else None
         self.nothing = list(held.values())
+        self.payloads: list[Tensor] = []  # what the latest call to ``transmit`` sent, by part
 
     def transmit(self, tensors: Sequence[Tensor], number: int, client: int | None = None) -> None:
         """Simulate a compressed transfer by overwriting ``tensors`` with the values that the receiver would decode.
@@ -72,27 +73,46 @@ class ClientCompression:
         """
         keys = Keys(self.seed, number, SERVER if client is None else client + 1)
         waiting = None if self.unsent is None or client is None else self.unsent.get(client, self.nothing)
-        left = []
+        left, self.payloads = [], []
         for k, part in enumerate(self.parts):
             own = [tensors[place] for place in part.places]
-            part.codec.warm_up(min(1.0, number / self.warmup) if self.warmup else 1.0)
+            self._warm_up(part, number)
             flat = torch.cat([t.reshape(-1) for t in own])
             if waiting is None:
                 payload = part.codec.encode(flat, keys)
             else:
                 left.append(waiting[k].clone())
                 payload = part.codec.encode_with_feedback(flat, left[-1], keys)
-            part.codec.decode(payload, flat, keys)
-            for tensor, arrived in zip(own, flat.split([t.numel() for t in own]), strict=True):
-                tensor.copy_(arrived.view(tensor.shape))
+            self.payloads.append(payload)
+            _decode(part.codec, payload, keys, flat, own)
         if self.unsent is not None and client is not None:
             self.unsent.put(client, left)
+
+    def receive(self, payloads: Sequence[Tensor], tensors: Sequence[Tensor], number: int, client: int | None) -> None:
+        """Decode the ``payloads`` that ``transmit`` produced on another machine. Raise ValueError for a bad size."""
+        keys = Keys(self.seed, number, SERVER if client is None else client + 1)
+        for part, payload, like in zip(self.parts, payloads, self.nothing, strict=True):
+            self._warm_up(part, number)
+            if payload.dim() != 1 or payload.nbytes != part.codec.nbytes(like.numel(), like.itemsize):
+                raise ValueError(f"A payload of {payload.nbytes} bytes does not fit the codec.")
+            own = [tensors[place] for place in part.places]
+            _decode(part.codec, payload.to(like.device), keys, torch.empty_like(like), own)
+
+    def _warm_up(self, part: Part, number: int) -> None:
+        part.codec.warm_up(min(1.0, number / self.warmup) if self.warmup else 1.0)
 
     def transmit_updates(self, updates: ClientUpdates, number: int) -> ClientUpdates:
         """Apply ``transmit`` to each client's update."""
         for row, client in enumerate(updates.clients):
             self.transmit([update[row] for update in updates.updates], number, client)
         return updates
+
+
+def _decode(codec: Codec, payload: Tensor, keys: Keys, flat: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Decode ``payload`` into ``tensors``, using ``flat`` as scratch memory."""
+    codec.decode(payload, flat, keys)
+    for tensor, values in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
+        tensor.copy_(values.view(tensor.shape))
 
 
 def make_compression(

@@ -11,7 +11,6 @@ from weft.comm.link import Link
 from weft.config import COMMON_PART
 from weft.errors import TaskError
 from weft.patterns.aspects import CLIENTS, OWN, UNSENT
-from weft.patterns.federated.aggregation import combine_robustly
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
@@ -39,19 +38,10 @@ class ClientMean(GradientAllReduce):
         if replica.corrections is not None:
             replica.corrections.update_server(len(replica.selection.num_examples), list(update.tensors()))
         if len(replica.server.sum.per_client):
-            self._replace_mean(update)
+            if self.link.world > 1:
+                self.link.all_reduce([replica.server.sum.per_client])  # each row is nonzero on at most one worker
+            replica.server.combine_robustly(update.tensors(), replica.liars)
         return update
-
-    def _replace_mean(self, update: Update) -> None:
-        """Replace the mean in ``update`` with the robust aggregate of all client updates."""
-        replica, at = self.federated, 0
-        per_client, clients = replica.server.sum.per_client, replica.server.sum.clients
-        if self.link.world > 1:
-            self.link.all_reduce([per_client])  # each row is nonzero on at most one worker
-        combined = combine_robustly(replica.pattern.combine, per_client, clients, replica.liars, replica.step)
-        for tensor in update.tensors():
-            torch.neg(combined[at : at + tensor.numel()].view(tensor.shape), out=tensor)
-            at += tensor.numel()
 
     def _exchange(self, beside: list[Tensor]) -> None:
         corrections = self.federated.corrections

@@ -33,7 +33,7 @@ class GlobalModel:
         """
         self.named, self.compression = params, compression
         self.params: list[Tensor] = list(params.values())
-        self.buffers = list(running.values())
+        self.running, self.buffers = running, list(running.values())
         #: PyTorch's fused optimizers assume contiguous memory, and silently give wrong results on views of a shared
         #: buffer.
         self.separate = any(group.get("fused") for group in optimizer.param_groups)

@@ -67,9 +67,7 @@ class RunBudget:
         for history in self.ledger.accounts.values():
             worst[frozenset(history)] = worst.get(frozenset(history), Counter()) | history
         epsilon = max((self.budget.spent(history, precise) for history in worst.values()), default=0.0)
-        text = f"{guarantee(self.pattern)} {NOT_COVERED}"
-        limits = {"budget": self.budget.epsilon, "delta": self.budget.delta}
-        self.ctx.emit("privacy", round=self.ledger.releases, epsilon=epsilon, **limits, text=text)
+        report_epsilon(self.ctx, self.pattern, self.ledger.releases, epsilon)
         self._report_at = begun + (time.monotonic() - begun) / REPORT_SHARE
 
     def state(self) -> dict[str, int]:
@@ -84,3 +82,8 @@ class RunBudget:
 
 def mechanism_of(plan: NoisePlan) -> Mechanism:
     return Mechanism(plan.rate, plan.noise_multiplier)
+
+
+def report_epsilon(ctx: Context, pattern: Federated, rounds: int, epsilon: float) -> None:
+    limits = {"budget": pattern.privacy.epsilon, "delta": pattern.privacy.delta}
+    ctx.emit("privacy", round=rounds, epsilon=epsilon, **limits, text=f"{guarantee(pattern)} {NOT_COVERED}")

@@ -16,8 +16,6 @@ server optimizer.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -27,9 +25,8 @@ from weft.patterns.context import Context
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
-from weft.patterns.federated.client.clipped_gradients import ClippedGradients
 from weft.patterns.federated.client.control_variates import make_corrections
-from weft.patterns.federated.client.dp_sgd import PrivateTraining
+from weft.patterns.federated.client.dp_sgd import with_dp_sgd
 from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.sequential import SequentialClients
@@ -100,12 +97,7 @@ class FederatedReplica(Replica):
     def _make_training(self, global_model: GlobalModel) -> LocalTraining:
         # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
-        make: Callable[..., LocalTraining] = LocalTraining
-        if (budget := self.budget) is not None and self.pattern.privacy.level == "example":
-            method = self.ctx.facts.federated.per_example_method
-            gradients = ClippedGradients(self.task, self.model, self._load, self.pattern.privacy.clip, method)
-            make = partial(PrivateTraining, gradients=gradients, mechanism_of=lambda c: mechanism_of(budget.plan_of(c)))
-        return make(
+        training = LocalTraining(
             task=self.task,
             model=self.model,
             global_model=global_model,
@@ -116,6 +108,10 @@ class FederatedReplica(Replica):
             least_examples=self.ctx.facts.least_examples,
             check_writes=self.check_task_writes,
         )
+        if (budget := self.budget) is None or self.pattern.privacy.level != "example":
+            return training
+        method = self.ctx.facts.federated.per_example_method
+        return with_dp_sgd(training, self.pattern.privacy.clip, method, lambda c: mechanism_of(budget.plan_of(c)))
 
     def _load(self, indices: Indices) -> Any:
         """Load the batch with these indices, and count the time as data loading."""

@@ -70,7 +70,7 @@ def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
     return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, under_way)
 
 
-def client_traffic(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
+def client_traffic(options: FederatedOptions, facts: Facts, clients: int = 0) -> tuple[int, int]:
     """Return the bytes that a client receives and the bytes that it sends in one round."""
     running = 0 if options.personal.rule == "norms" else facts.running_bytes
     shared = msgspec.structs.replace(
@@ -83,7 +83,7 @@ def client_traffic(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
     )
     if options.secure:  # 32 bits per parameter, 64 per buffer element, and keys and shares for each other client
         sent = sum(4 * math.prod(p.shape) for p in facts.params if p.trainable) + facts.running_bytes
-        sent += SECURE_BYTES_PER_PEER * options.invited(len(facts.federated.client_examples))
+        sent += SECURE_BYTES_PER_PEER * options.invited(clients or len(facts.federated.client_examples))
     corrections = whole * options.control
     return running + received + corrections, running + sent + corrections
 

@@ -24,6 +24,10 @@ WIDE_RANGE = 2.0**31  # the largest loss, weight or buffer value; these have 64 
 HEADROOM = 1 - 2**-20  # leaves room for the rounding of all clients
 
 
+class Overflow(TaskError):
+    """Raised for a value that does not fit the fixed-point range."""
+
+
 class SecureUpdates:
     """Converts a client's reply to a ring vector, and the sum of such vectors back to the server's sums.
 
@@ -67,12 +71,12 @@ class SecureUpdates:
         statistics = [torch.tensor([1.0, sent.losses[0]], dtype=torch.float64), *self.model.buffers]
         wide, narrow = (_flatten(each).mul_(weight) for each in (statistics, list(sent.updates)))
         if not (largest := float(narrow.abs().max())) <= self.range * HEADROOM:
-            raise TaskError(
+            raise Overflow(
                 f"A client's update contains the value {largest:.3g}, which would overflow secure aggregation "
                 f"(secure.range={self.range:g}). Raise secure.range, or lower the learning rate if training diverged."
             )
         if not (largest := float(wide.abs().max())) <= WIDE_RANGE * HEADROOM:
-            raise TaskError(
+            raise Overflow(
                 f"A client's loss or running buffers contain the value {largest:.3g}, which would overflow secure "
                 f"aggregation (the limit is {WIDE_RANGE:.3g}). Scale the data, or lower the learning rate."
             )

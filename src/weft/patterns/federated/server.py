@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from weft.patterns.aspects import PAST, SERVED
-from weft.patterns.federated.aggregation import ClientWeights, UpdateSum
+from weft.patterns.federated.aggregation import ClientWeights, UpdateSum, combine_robustly
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server, set_options
+from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.optimizers.elementwise_optimizers import unwrapped_step
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
@@ -26,7 +28,9 @@ from weft.privacy.noise import RandomStream
 
 
 class FederatedServer:
-    """The server's side of a round. Call ``start_round``, ``receive`` for each reply, ``end_round`` and ``step``.
+    """The server's side of a round. Call ``start_round``, ``receive`` for each reply, ``end_round`` and ``apply``.
+
+    The simulator calls ``step`` in place of ``apply``, after it has added up the sums of all workers.
 
     Args:
         rows: The number of individual updates to keep for a robust rule, or 0 if their sum is enough.
@@ -42,7 +46,7 @@ class FederatedServer:
 
     def start_round(self, number: int, selected: Round, weights: ClientWeights) -> None:
         """Publish the model for the clients of round ``number``, and reset the sums."""
-        self.selected = selected
+        self.number, self.selected = number, selected
         self.model.send(number, selected)
         self.sum.start_round(selected, weights)
 
@@ -62,6 +66,28 @@ class FederatedServer:
         """Finish the sums, and write the mean of the clients' running buffers to the model."""
         self.model.end_round(self.selected)
         self.sum.buffers.load_into_model(self.sum.weight)
+
+    def abandon_round(self) -> None:
+        """Leave the model as it was before ``start_round``."""
+        self.model.restore()
+        self.model.end_round(self.selected)
+
+    def combine_robustly(self, gradients: Sequence[Tensor], liars: ByzantineWorkers | None = None) -> None:
+        """Overwrite ``gradients`` with the negated robust aggregate of the round's individual updates."""
+        liars = liars or ByzantineWorkers("none", 0, 0)
+        combined = combine_robustly(self.pattern.combine, self.sum.per_client, self.sum.clients, liars, self.number)
+        for tensor, values in zip(gradients, combined.split([t.numel() for t in gradients]), strict=True):
+            torch.neg(values.view(tensor.shape), out=tensor)
+
+    @torch.no_grad()
+    def apply(self) -> None:
+        """Aggregate and step, for a server that has received all updates itself."""
+        gradients = [total / self.sum.weight for total in self.sum.sums]
+        if self.pattern.combine.robust:
+            self.combine_robustly(gradients)
+        for p, gradient in zip(self.model.params, gradients, strict=True):
+            p.grad = gradient
+        self.step()
 
     @torch.no_grad()
     def step(self) -> None:

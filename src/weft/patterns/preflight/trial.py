@@ -6,7 +6,7 @@ import importlib
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -78,6 +78,8 @@ def preflight(
         saved_model: The tensor shapes in the checkpoint to resume from, by name.
         shares_gpus: Whether all workers on this host see the same GPUs.
     """
+    if pattern.workload.has_remote_data:
+        return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
     seed_everything(key_int(config.seed, "data"))

@@ -49,7 +49,7 @@ class SecureClient:
         self, name: str, key: ec.EllipticCurvePrivateKey, terms: Terms, get_input: Callable[[], RingVector | None]
     ) -> None:
         self.name, self.key, self.terms, self.get_input = name, key, terms, get_input
-        self._protocol, self._phases = self._run(), list(PHASES)
+        self._protocol, self._phases = self._run(), list[type](PHASES)
 
     def answer(self, request: SecureRequest) -> SecureReply | None:
         """Return the reply to ``request``, or None to drop out. Raise ProtocolViolation if the request is unsafe."""

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
+from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
-from weft.patterns.federated.client.local_training import Request
+from weft.patterns.federated.client.local_training import LocalTraining, Request
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
 from weft.patterns.training.rng_state import preserve_host_rng
-from weft.patterns.training.running_buffers import discard_writes
+from weft.patterns.training.running_buffers import ModelBuffers, discard_writes
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
 
@@ -106,13 +109,8 @@ class ClientEvaluation:
 
     def _evaluate_model(self, client: int) -> Totals:
         """Evaluate the worker's current model on the client's validation examples."""
-        replica, facts, examples = self.replica, self.replica.ctx.facts, self.held_out[client]
-        totals, size = Totals(replica.task, facts.sums), EVAL_BATCH_FACTOR * replica.ctx.config.batch
-        with discard_writes(replica.buffers.running_places), evaluating(replica.model, facts.evaluates_with_gradients):
-            for first in range(0, len(examples), size):
-                batch = replica.test_batches(examples[first : first + size])
-                totals.add(evaluate_batch(replica.task, replica.model, batch))
-        return totals
+        replica, examples = self.replica, self.held_out[client]
+        return evaluate_examples(self.training, replica.ctx.facts, replica.buffers, replica.test_batches, examples)
 
     def _personalize_model(self, client: int) -> bool:
         """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""
@@ -121,3 +119,15 @@ class ClientEvaluation:
         steps = self.rule.epochs * -(-len(self.clients[client].examples) // self.training.batch)
         self.clients[client].train(Request(self.replica.step, steps, options_of(self.training.optimizer)))
         return True
+
+
+def evaluate_examples(
+    training: LocalTraining, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
+) -> Totals:
+    """Evaluate a client's model on some validation ``examples``, without changing its ``buffers``."""
+    totals, size = Totals(training.task, facts.sums), EVAL_BATCH_FACTOR * training.batch
+    batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
+    with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
+        for indices in batches:
+            totals.add(evaluate_batch(training.task, training.model, load(indices)))
+    return totals

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from weft.data.partition import Indices
-from weft.patterns.federated.client.clipped_gradients import ClippedGradients
+from weft.patterns.federated.client.clipped_gradients import ClippedGradients, Method
 from weft.patterns.federated.client.local_training import LocalResult, LocalTraining, Request
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.privacy.accounting import Mechanism
@@ -40,3 +40,11 @@ class PrivateTraining(LocalTraining):
                 p.grad = total.div_(rate * len(examples))  # the expected batch size, because the real one is secret
             step()
         return LocalResult(loss=0.0, weight=1.0)
+
+
+def with_dp_sgd(
+    training: LocalTraining, clip: float, method: Method, mechanism_of: Callable[[int], Mechanism]
+) -> PrivateTraining:
+    """Return a private trainer for the same model and data as ``training``."""
+    gradients = ClippedGradients(training.task, training.model, training.load, clip, method)
+    return PrivateTraining(**vars(training), gradients=gradients, mechanism_of=mechanism_of)

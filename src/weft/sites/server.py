@@ -1,0 +1,193 @@
+"""The server process of ``weft serve``. It is an ordinary role, so checkpoints, resuming and reports work as usual."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from weft.comm.identity import Identity, read_roster
+from weft.config import COMMON_PART
+from weft.driver.validation import join_address
+from weft.errors import WeftError
+from weft.patterns.context import Context, Resume, SafePoint, StepReport
+from weft.patterns.federated.deployed import DeployedFederated
+from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
+from weft.patterns.training.optimizers.metric_schedule import step_on_scores
+from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.privacy.accounting import Mechanism
+from weft.privacy.secure_sum.server import RoundAbandoned
+from weft.resilience.checkpoint import check_same_model
+from weft.sites.federation import Federation
+
+if TYPE_CHECKING:
+    from weft.sites.hub import Hub
+
+START_S = 60.0  # how long the first round waits for the remaining sites once a quorum is connected
+MAX_FAILED_ROUNDS = 3  # in a row
+
+
+def serve(ctx: Context) -> Iterator[SafePoint]:
+    """Run the rounds, and yield a safe point after each."""
+    from weft.comm.grpc_stream import listen  # gRPC must stay out of the fork server
+    from weft.sites.hub import Hub, Stopped
+
+    pattern, config = cast(DeployedFederated, ctx.pattern), ctx.config
+    identity = Identity.read(Path(pattern.sites.key))
+    roster = read_roster(Path(pattern.sites.roster), identity.party)
+    federation = Federation(
+        ctx.task,
+        pattern,
+        list(roster),
+        run=pattern.sites.run,
+        batch=config.batch,
+        seed=config.seed,
+        dtype=config.dtype,
+        warn=lambda text: ctx.emit("warning", text=text),
+        quorum=pattern.sites.quorum,
+        roster=roster,
+        schedule_metric=ctx.facts.schedule_metric,
+    )
+    hub = Hub(federation, pattern.sites.timeout_s, ctx.emit, ctx.stop_requested)
+    run = ServedRun(ctx, pattern, federation, hub)
+    with listen(*join_address(pattern.sites.listen), identity, roster.values(), hub.serve) as address:
+        ctx.emit("site", text=f"listening on {address} for {', '.join(roster)}", address=address)
+        try:
+            run.wait_for_sites(everyone=True)
+            if run.has_ended or ctx.scoreboard.is_due(federation.round):  # resumed before this round's evaluation
+                yield run.safe_point(StepReport())
+            while not run.has_ended:
+                yield run.safe_point(run.next_round())
+            hub.finish()
+        except Stopped:
+            yield run.safe_point(StepReport())
+        except GeneratorExit:
+            if not ctx.stop_requested() and ctx.scoreboard.stop_reason(ctx.scoreboard.scores):
+                hub.finish()
+            raise
+
+
+class ServedRun:
+    """Decides when a round can start, what happens if it fails, and when the run ends."""
+
+    def __init__(self, ctx: Context, pattern: DeployedFederated, federation: Federation, hub: Hub) -> None:
+        self.ctx, self.pattern, self.federation, self.hub = ctx, pattern, federation, hub
+        self.budget = RunBudget(ctx, pattern) if pattern.privacy.level == "client" else None
+        self.failed, self.why_ended = 0, ""
+        if ctx.resume is not None:
+            self._load(ctx.resume)
+        self._check_budget()
+
+    @property
+    def has_ended(self) -> bool:
+        return self.federation.round == self.ctx.total_steps or bool(self.why_ended)
+
+    def wait_for_sites(self, everyone: bool = False) -> None:
+        """Wait for a quorum, and with ``everyone`` a little longer for the others. Raise WeftError on timeout."""
+        hub, quorum, options = self.hub, self.federation.quorum, self.pattern.sites
+
+        def absent() -> list[str]:
+            return [name for name in hub.roster if name not in hub.sessions]
+
+        hub.drop_revoked()
+        if len(hub.roster) < quorum:
+            raise WeftError(f"The roster has {len(hub.roster)} valid keys left, but a round needs {quorum} sites.")
+        if not self.has_ended and (
+            missing := hub.wait_for(lambda: absent() * (len(hub.present) < quorum), options.wait_s)
+        ):
+            raise WeftError(
+                f"A round needs {quorum} sites, but {', '.join(missing)} did not connect within {options.wait_s:g} s. "
+                "Run `weft site FILE --check` there."
+            )
+        if everyone:
+            hub.wait_for(absent, min(START_S, options.timeout_s))
+
+    def next_round(self) -> StepReport:
+        """Complete one round, or end the run because the privacy budget is used up."""
+        federation, hub, report = self.federation, self.hub, StepReport()
+        begun, sent, number = time.perf_counter(), hub.bytes_sent, federation.round
+        while federation.round == number and not self.has_ended:
+            self.wait_for_sites()
+            try:
+                loss = federation.train(hub.ask, hub.present, self._release if self.budget is not None else None)
+            except RoundAbandoned as error:
+                self._after_failure(error.message)
+            else:
+                self.failed = 0
+                report.losses, report.weights = ([], []) if loss is None else ([loss], [1.0])
+            self._check_budget()
+        report.wait_s, report.bytes_sent = time.perf_counter() - begun, hub.bytes_sent - sent
+        report.examples = sum(
+            self.pattern.examples_of(examples, self.ctx.config.batch)
+            for name in federation.used
+            if (examples := federation.sites[name].examples)
+        )
+        return report
+
+    def _after_failure(self, why: str) -> None:
+        self.failed += 1
+        text = f"Round {self.federation.round + 1} was abandoned: {why}."
+        if self.failed == MAX_FAILED_ROUNDS and not self._is_out_of_budget():
+            raise WeftError(f"{text} That is {self.failed} failures in a row. The warnings above name the sites.")
+        self.ctx.emit("warning", text=text)
+        if self.pattern.secure and not self._is_out_of_budget():  # sites unmask a round for only one set of survivors
+            self.federation.advance()
+
+    def _release(self) -> Mechanism:
+        assert self.budget is not None
+        self.budget.charge({})
+        return mechanism_of(self.budget.plan_of(0))
+
+    def _is_out_of_budget(self) -> bool:
+        return len(self.hub.roster.keys() - self.federation.out_of_budget) < self.federation.quorum and bool(
+            self.federation.out_of_budget
+        )
+
+    def _check_budget(self, precise: bool = False) -> None:
+        """Report the epsilon spent, and end the run if no further round is possible."""
+        if self.budget is not None:
+            self.budget.report(precise)
+            if not self.has_ended:
+                self.why_ended = self.budget.why_exhausted({})
+        elif self.pattern.privacy:
+            report_epsilon(self.ctx, self.pattern, self.federation.round, self.federation.epsilon)
+            if self._is_out_of_budget():
+                self.why_ended = f"the privacy budget of {', '.join(sorted(self.federation.out_of_budget))} is used up"
+
+    def safe_point(self, report: StepReport) -> SafePoint:
+        federation = self.federation
+        scored = partial(step_on_scores, federation.schedule)
+        at_safe_point = (self._parts, False, dict, self._evaluate, scored)
+        stop = self.ctx.stop_requested()
+        return SafePoint(federation.round, stop, self.has_ended, report, *at_safe_point, why_ended=self.why_ended)
+
+    def _evaluate(self) -> dict[str, float]:
+        ask = partial(self.hub.ask, can_stop=False)
+        metrics = self.federation.evaluate(ask, sorted(self.hub.sessions))
+        self.ctx.emit("participation", updates=dict(self.federation.updates))
+        self._check_budget(precise=True)
+        return metrics
+
+    def _parts(self) -> dict[str, Any]:
+        federation = self.federation
+        own = {"updates": dict(federation.updates), "epsilon": federation.epsilon}
+        state = {
+            "model": dict(federation.model.state_dict()),
+            "optimizer": optimizer_state_by_name(federation.optimizer, federation.params),
+            "schedule": federation.schedule.state_dict() if federation.schedule is not None else None,
+            "exchange": federation.server.state() | own | (self.budget.state() if self.budget is not None else {}),
+        }
+        return {COMMON_PART: state}
+
+    def _load(self, resume: Resume) -> None:
+        federation, state = self.federation, resume.parts[COMMON_PART]
+        check_same_model(state["model"], federation.model)
+        federation.model.load_state_dict(state["model"])
+        load_optimizer_state_by_name(federation.optimizer, federation.params, state["optimizer"])
+        if federation.schedule is not None and state["schedule"] is not None:
+            federation.schedule.load_state_dict(state["schedule"])
+        federation.server.load(saved := state["exchange"])
+        federation.updates.update(saved.get("updates", {}))
+        federation.round, federation.epsilon = resume.step, saved.get("epsilon", 0.0)

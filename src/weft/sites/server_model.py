@@ -1,0 +1,109 @@
+"""The server's model and its preflight, neither of which needs any data."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from weft.comm.identity import Identity, read_roster
+from weft.config import Config
+from weft.data.seeding import key_int
+from weft.driver.task_digest import MAIN
+from weft.driver.validation import join_address
+from weft.errors import ConfigError, TaskError
+from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
+from weft.patterns.federated.deployed import DeployedFederated, quorum_of
+from weft.patterns.preflight.model import check_complex, check_lazy, trainable
+from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
+from weft.patterns.training.batch_placement import enter_training, place_model
+from weft.patterns.training.rng_state import seed_everything
+from weft.sites.messages import TensorInfo
+from weft.task import KNOWN_GOALS, Parameters, Task, goals_of
+
+
+def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
+    """Build the task's model on the CPU with the same initial values as a simulation, but without calling ``data``."""
+    seed_everything(key_int(seed, "init"))
+    name = type(task).__name__
+    try:
+        model = task.model()
+    except AttributeError as error:
+        raise TaskError(
+            f"{name}.model failed on the server: {error}. The server has no data and never calls data(), so model() "
+            "must not depend on it. Make values such as the number of features options of the task."
+        ) from error
+    if not isinstance(model, nn.Module):
+        raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
+    check_lazy(model, name)
+    check_complex(model, name)
+    if dtype != "auto":
+        return place_model(model, None, Casting(dtype=dtype))
+    enter_training(model)
+    return model
+
+
+def describe_task(task: Task) -> str:
+    """Return the task's class name and a digest of the file that defines it, ignoring trailing whitespace."""
+    try:
+        text = Path(inspect.getfile(type(task))).read_text("utf-8-sig", "replace")
+    except (OSError, TypeError):
+        raise ConfigError("Sites compare the source of their task, so the task must be defined in a file.") from None
+    lines = [line.rstrip() for line in MAIN.sub("", text).strip().splitlines()]
+    return f"{type(task).__name__} {hashlib.sha256(chr(10).join(lines).encode()).hexdigest()[:32]}"
+
+
+@torch.no_grad()
+def describe_model(model: nn.Module) -> dict[str, TensorInfo]:
+    return {
+        name: TensorInfo(
+            tuple(t.shape),
+            dtype_name(t),
+            t.requires_grad,
+            float(t.abs().sum(dtype=torch.float64)) if t.is_floating_point() else 0.0,
+        )
+        for name, t in (*model.named_parameters(), *model.named_buffers())
+    }
+
+
+def dtype_name(tensor: torch.Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
+def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -> Facts:
+    """Check the server's keys and the task's model, optimizer and scheduler. Each site checks the rest on its data."""
+    join_address(pattern.sites.listen)
+    sites = list(read_roster(Path(pattern.sites.roster), Identity.read(Path(pattern.sites.key)).party))
+    quorum_of(pattern, len(sites), pattern.sites.quorum)
+    name, model = type(task).__name__, make_model(task, config.seed, config.dtype)
+    params = trainable(model, name)
+    optimizer = task.optimizer(Parameters(params))
+    check_optimizer(optimizer, params, name)
+    check_schedule(schedule := task.schedule(optimizer, pattern.rounds), name)
+    goals = goals_of(task, [*task.metric_goals, *KNOWN_GOALS])
+    mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
+    noise = []
+    if pattern.privacy.level == "client":
+        mechanism = pattern.privacy.budget.calibrate(pattern.client_rate(len(sites)), pattern.rounds)
+        noise = [NoisePlan(*mechanism, pattern.rounds)]
+    return Facts(
+        params=[
+            ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, n in params, False)
+            for n, p in model.named_parameters()
+        ],
+        buffers=[BufferFact(n, dtype_name(b), b.nbytes, False) for n, b in model.named_buffers()],
+        train_examples=None,
+        test_examples=0,
+        activation_bytes=0,
+        sums={},
+        metric_goals=goals,
+        schedule_metric=monitored_metric(task, mode, goals),
+        notes={},
+        device="cpu",
+        why_device="the server only aggregates",
+        casting=Casting(dtype=dtype_name(next(iter(params.values())))),
+        federated=FederatedFacts(sites=sites, noise=noise),
+    )

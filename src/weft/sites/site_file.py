@@ -1,0 +1,122 @@
+"""A site's TOML file, which says where the server is, what to train, and what may leave the site."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from weft.errors import ConfigError, UnknownName
+from weft.patterns.federated.settings import FederatedOptions
+from weft.privacy.accounting import Budget
+from weft.settings.options import check_positive, construct
+
+MAX_BYTES = 1 << 20
+DEFAULT_DELTA = 1e-5
+
+
+@dataclass(frozen=True)
+class SiteFile:
+    """The settings of a site, which no server can override. docs/sites.md describes each of them."""
+
+    task: str
+    task_options: dict[str, Any] = field(default_factory=dict)
+    server: str = ""
+    server_key: str = ""
+    key: str = ""
+    roster: str = ""
+    proxy: str = ""
+    state: str = ""
+    wait_s: float = 3600.0
+    device: str = "auto"
+    threads: int = 1
+    min_examples: int = 10
+    share_tensors: list[str] = field(default_factory=lambda: ["*"])
+    withhold_tensors: list[str] = field(default_factory=list)
+    share_metrics: list[str] = field(default_factory=list)
+    privacy_epsilon: float | None = None
+    privacy_delta: float | None = None
+    secure_threshold: int | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("wait_s", "threads", "min_examples"):
+            check_positive(name, getattr(self, name))
+        if self.device not in ("auto", "cpu", "cuda"):
+            raise UnknownName.of("device", self.device, ("auto", "cpu", "cuda"))
+        if self.proxy and not self.proxy.startswith("http://"):
+            raise ConfigError(f"proxy={self.proxy!r} is invalid. Use http://HOST:PORT.")
+        if self.privacy_epsilon is None and self.privacy_delta is not None:
+            raise ConfigError("privacy_delta has no effect without privacy_epsilon. Set both, or neither.")
+        if self.budget is not None:
+            self.budget.check("privacy_")
+        if self.secure_threshold is not None and (self.secure_threshold < 2 or not self.roster):
+            raise ConfigError(
+                "secure_threshold must be 2 or more, and needs `roster`, the folder with the other sites' public keys."
+            )
+
+    @classmethod
+    def read(cls, path: Path) -> SiteFile:
+        """Read and validate the file. Raise ConfigError if it is invalid."""
+        try:
+            with path.open("rb") as file:
+                data = file.read(MAX_BYTES + 1)
+            if len(data) > MAX_BYTES:
+                raise ConfigError(f"{str(path)!r} is larger than 1 MiB, so it is not a site file.")
+            table = tomllib.loads(data.decode("utf-8-sig"))
+        except OSError as error:
+            raise ConfigError(f"Cannot read the site file {str(path)!r}: {error.strerror}.") from error
+        except UnicodeDecodeError:
+            raise ConfigError(f"{str(path)!r} is not encoded in UTF-8, as TOML requires. Save it as UTF-8.") from None
+        except (tomllib.TOMLDecodeError, RecursionError) as error:
+            raise ConfigError(f"{str(path)!r} is not valid TOML: {error}.") from error
+        return construct(cls, {"state": f"{path.stem}.state"} | table, f"the site file {path.name}")
+
+    @property
+    def budget(self) -> Budget | None:
+        """The example-level privacy that all runs together may spend, or None if the site demands none."""
+        if self.privacy_epsilon is None:
+            return None
+        return Budget(self.privacy_epsilon, DEFAULT_DELTA if self.privacy_delta is None else self.privacy_delta)
+
+    def withheld(self, aliases: dict[str, Collection[str]]) -> list[str]:
+        """Return the tensors that must not leave the site, given all names of each. Tied tensors have several."""
+        names = [name for own in aliases.values() for name in own]
+        for key in ("share_tensors", "withhold_tensors"):
+            for pattern in getattr(self, key):
+                if not any(fnmatchcase(name, pattern) for name in names):
+                    raise UnknownName.of(f"tensor in {key}:", pattern, names, "Use * as a wildcard.", names[:20])
+
+        def matches(own: Collection[str], patterns: list[str]) -> bool:
+            return any(fnmatchcase(name, pattern) for name in own for pattern in patterns)
+
+        return [
+            name
+            for name, own in aliases.items()
+            if matches(own, self.withhold_tensors) or not matches(own, self.share_tensors)
+        ]
+
+    def why_refused(self, options: FederatedOptions, sites: int) -> str:
+        """Return why a run with these options and this many ``sites`` breaks the site's rules, or ""."""
+        if self.budget is not None and options.privacy.level != "example":
+            return (
+                f"The site demands example-level privacy, but the server asks for privacy={options.privacy}. Start "
+                f"the server with -o privacy=example -o privacy.epsilon={self.budget.epsilon:g} or less."
+            )
+        if options.secure and not self.roster:
+            return "The server asks for secure aggregation, but the site file has no `roster` of the other sites' keys."
+        if self.secure_threshold is None:
+            return ""
+        if not options.secure or options.secure.threshold_for(options.invited(sites)) < self.secure_threshold:
+            return (
+                f"The site demands secure aggregation over at least {self.secure_threshold} sites. Start the server "
+                f"with -o secure=true -o secure.threshold={self.secure_threshold} or more."
+            )
+        if options.privacy.level == "client" and options.drawn(sites) < sites:
+            return (
+                "The site demands secure aggregation, but with privacy=client and sampling, its update could be the "
+                "only one in a sum. Start the server without the `sample` option."
+            )
+        return ""

@@ -1,0 +1,234 @@
+"""A site's model, data and client for one run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+import safetensors.torch
+import torch
+
+from weft.config import Config, TaskRef
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.errors import DataError, UnknownName, WeftError
+from weft.patterns.facts import Facts
+from weft.patterns.federated.client.client import Client
+from weft.patterns.federated.client.client_evaluation import evaluate_examples
+from weft.patterns.federated.client.dp_sgd import with_dp_sgd
+from weft.patterns.federated.client.local_training import LocalTraining, Request
+from weft.patterns.federated.client.upload import Upload
+from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.compression import make_compression
+from weft.patterns.federated.global_model import GlobalModel
+from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.privacy_plan import example_rate
+from weft.patterns.preflight.trial import preflight
+from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.batches import BatchLoader, check_map_style
+from weft.patterns.training.data_feed import as_indexable
+from weft.patterns.training.exchange import trainable
+from weft.patterns.training.optimizers.optimizer_state import options_of
+from weft.patterns.training.parameters import ParameterWatcher
+from weft.patterns.training.replica import first_names, late_buffer_error
+from weft.patterns.training.rng_state import seed_everything
+from weft.patterns.training.running_buffers import ModelBuffers
+from weft.privacy.accounting import Mechanism
+from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
+from weft.sites.server_model import describe_model
+from weft.sites.site_file import SiteFile
+from weft.sites.tensors import pack, unpack
+from weft.task import Parameters, Task, count_examples
+from weft.task_loading import load_task, mark_private
+
+CHECKSUM_TOLERANCE = 1e-4  # the same seed can give slightly different values on another processor
+
+
+class Refused(WeftError):
+    """Raised when the site turns down a request. The message is also sent to the server, so it must quote no data."""
+
+    code = 2
+
+
+def load_private_task(ref: TaskRef, seed: int, file: SiteFile) -> tuple[Task, tuple[Any, Any]]:
+    """Load the task and its datasets. Raise DataError if the site has too few examples."""
+    task = load_task(ref)
+    mark_private(task)
+    seed_everything(key_int(seed, "data"))
+    try:
+        train, test = task.data()
+    except OSError as error:
+        raise DataError(f"{ref.name}.data cannot read the site's data: {error}. Check task_options.") from error
+    if (examples := check_map_style(train, "training", task)) < file.min_examples:
+        raise DataError(
+            f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
+        )
+    return task, (train, test)
+
+
+class SiteTrainer:
+    """Checks the task against the site's data and the server's offer, and then trains and evaluates it."""
+
+    def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer) -> None:
+        self.file, self.pattern, self.offer = file, pattern, offer
+        self.facts = facts = self._preflight(ref)
+        self.task, (train, test) = task, _ = load_private_task(ref, offer.seed, file)
+        seed_everything(key_int(offer.seed, "init"))
+        device, name = torch.device(facts.device), type(task).__name__
+        self.model = place_model(task.model(), device, facts.casting)
+        self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
+        self._check_model(running)
+        self.withheld = self._withheld_tensors(running)
+        self.batches = BatchLoader(train, task, device, facts.casting)
+        self.test_batches = BatchLoader(as_indexable(test, facts.indexes.get("held-out")), task, device, facts.casting)
+        self.examples, self.first = len(train), 0
+        self.steps = pattern.steps_of(self.examples, offer.batch)
+        self.buffers, self.watcher = (
+            ModelBuffers(self.model, running, name),
+            ParameterWatcher(self.model, self.params, name),
+        )
+        self.buffers.begin()
+
+        optimizer = task.optimizer(Parameters(self.params))
+        download = make_compression(pattern.compress_values, self.params, (), offer.seed)
+        buffers = {n: buffer for n, buffer in self.model.named_buffers() if n in running}
+        self.global_model = GlobalModel(self.params, buffers, optimizer, download)
+        compression = make_compression(pattern.compress, self.params, self.withheld, offer.seed, pattern.rounds)
+        self.upload = Upload(pattern.privacy, compression, self._zero_withheld)
+        self.training = LocalTraining(
+            task=task,
+            model=self.model,
+            global_model=self.global_model,
+            optimizer=optimizer,
+            load=self._load,
+            batch=offer.batch,
+            seed=offer.seed,
+            least_examples=facts.least_examples,
+            check_writes=self._check_writes,
+        )
+        self.mechanism: Mechanism | None = None
+        if pattern.privacy.level == "example":
+            rate, method = example_rate(self.examples, offer.batch), facts.federated.per_example_method
+            self.mechanism = mechanism = pattern.privacy.budget.calibrate(rate, pattern.rounds * self.steps)
+            self.training = with_dp_sgd(self.training, pattern.privacy.clip, method, lambda _: mechanism)
+
+    def _preflight(self, ref: TaskRef) -> Facts:
+        """Run the simulator's checks with this site as the only client. They use a task instance of their own."""
+        offer, file = self.offer, self.file
+        task, data = load_private_task(ref, offer.seed, file)
+        object.__setattr__(task, "data", lambda: data)
+        own = {name: getattr(self.pattern, name) for name in ("rounds", "local_epochs", "local_steps", "privacy")}
+        batch = min(offer.batch, len(data[0]))
+        config = Config(
+            task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
+        )
+        facts = preflight(task, Federated(clients=1, stack="off", **own), config)
+        for metric in file.share_metrics:
+            if metric not in (known := [*facts.metric_goals, TRAIN_LOSS]):
+                raise UnknownName.of("metric in share_metrics:", metric, known)
+        return facts
+
+    def _check_model(self, running: Collection[str]) -> None:
+        own, theirs = describe_model(self.model), self.offer.model or describe_model(self.model)
+        for name in dict.fromkeys([*own, *theirs]):
+            here, there = own.get(name), theirs.get(name)
+            if here is None or there is None or _layout(here) != _layout(there):
+                raise Refused(
+                    f"The site's model differs from the server's: {name!r} is {_layout(here)} at the site and "
+                    f"{_layout(there)} at the server. Use the same task options for the model."
+                )
+            is_sent = here.trainable or name in running
+            if (
+                not is_sent
+                and not math.isclose(here.checksum, there.checksum, rel_tol=CHECKSUM_TOLERANCE)
+                and not math.isnan(here.checksum)
+            ):
+                raise Refused(
+                    f"The site's model differs from the server's: {name!r} is never trained or sent, but has other "
+                    "values at the site. Use the same pretrained weights and constants."
+                )
+
+    def _withheld_tensors(self, running: Collection[str]) -> list[str]:
+        aliases: dict[str, Any] = {}
+        for name, first in first_names(self.model).items():
+            aliases.setdefault(first, []).append(name)
+        return [name for name in self.file.withheld(aliases) if name in self.params or name in running]
+
+    def ready(self) -> Ready:
+        pattern, weight = self.pattern, 1.0
+        if pattern.secure and not pattern.privacy:
+            some = np.arange(min(self.examples, self.offer.batch))
+            weight = count_examples(self.task, self.batches(some)) / len(some) or 1.0
+        examples = 0 if pattern.privacy.level == "client" else self.examples
+        return Ready(examples, weight, list(self.global_model.running), self.withheld, self.shares_loss)
+
+    @property
+    def shares_loss(self) -> bool:
+        return TRAIN_LOSS in self.file.share_metrics and not self.pattern.privacy
+
+    def receive(self, tensors: bytes, number: int | None = None) -> None:
+        """Load the global model for round ``number``, or for an evaluation, for which it is never compressed."""
+        model = self.global_model
+        compression = None if number is None else model.compression
+        unpack(tensors, {**model.named, **model.running}, compression, number=number or 0)
+        with torch.no_grad():
+            model.set_start()
+
+    def train(self, request: Train, residuals: bytes) -> tuple[Update, bytes]:
+        """Train from the received model. Return the update and the error-feedback residuals for the next round."""
+        compression, number = self.upload.compression, request.number
+        unsent = None if compression is None else compression.unsent
+        if unsent is not None and residuals:
+            unsent.load([{str(number): safetensors.torch.load(residuals)}], [number])
+        self.first = request.first_example
+        client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
+        own = options_of(self.training.optimizer)
+        options = [_merged(mine, theirs) for mine, theirs in zip(own, request.options, strict=True)]
+        sent = client.reply(Request(request.round, self.steps, options, self.pattern.prox))
+        if not sent.clients:
+            return Update(request.round), residuals
+        named = {name: update[0] for name, update in zip(self.params, sent.updates, strict=True)}
+        tensors = pack({**named, **self.global_model.running}, compression, self.withheld)
+        update = Update(request.round, tensors, sent.losses[0] if self.shares_loss else 0.0, sent.weights[0])
+        return update, b"" if unsent is None else pack(unsent.state()[str(number)])
+
+    def evaluate(self) -> Metrics:
+        """Return the validation metrics of the received model that the site shares."""
+        examples, shared = len(self.test_batches.dataset), {*self.file.share_metrics} - {TRAIN_LOSS}
+        if not shared or examples < self.file.min_examples:
+            return Metrics({}, 0)
+        everything = np.arange(examples)
+        totals = evaluate_examples(self.training, self.facts, self.buffers, self.test_batches, everything)
+        return Metrics({name: value for name, value in totals.summary().items() if name in shared}, examples)
+
+    def _load(self, indices: Indices) -> Any:
+        return self.batches(indices - self.first)
+
+    def _zero_withheld(self, updates: ClientUpdates, number: int) -> ClientUpdates:
+        for name, update in zip(self.params, updates.updates, strict=True):
+            if name in self.withheld:
+                update.zero_()
+        return updates
+
+    def _check_writes(self) -> None:
+        self.watcher.check(1)
+        if late := self.buffers.after_step():
+            raise late_buffer_error(
+                late[0], 1, self.task, "the buffers that sites send were determined before training"
+            )
+
+
+def _layout(info: TensorInfo | None) -> str:
+    return "missing" if info is None else f"{'trainable' if info.trainable else 'fixed'} {info.dtype} {info.shape}"
+
+
+def _merged(own: Mapping[str, Any], received: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply the server's hyperparameters to those of a parameter group, keeping the types of the own values."""
+    result = dict(own)
+    for name in own.keys() & received.keys():
+        value = own[name]
+        convert = tuple if isinstance(value, tuple) else value.new_tensor if isinstance(value, torch.Tensor) else None
+        result[name] = received[name] if convert is None else convert(received[name])
+    return result
