@@ -1,0 +1,8 @@
+import pytest
+from tests.support.sites import Consortium
+
+
+@pytest.fixture
+def consortium(tmp_path):
+    with Consortium(tmp_path) as consortium:
+        yield consortium

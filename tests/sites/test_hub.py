@@ -1,0 +1,123 @@
+"""The server's handling of slow, broken and returning sites, over real gRPC connections on loopback."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests.support.sites import NAMES
+
+from weft import Federated
+from weft.comm.grpc_stream import CHUNK_BYTES, Connection, listen
+from weft.comm.identity import Identity
+from weft.sites import messages
+from weft.sites.hub import Hub
+from weft.sites.messages import Answer, Evaluate, Finish, Metrics, Ready, Update
+
+LIMIT, TIMEOUT_S = 1 << 30, 60
+
+
+class Served:
+    """A hub, and the sites' ends of their connections, which the test drives by hand."""
+
+    def __init__(self, consortium, stack):
+        self.folder, self.stack, self.texts = consortium.folder, stack, []
+        self.identity = Identity.read(self.folder / "server.key")
+        self.hub = Hub(consortium.make_server(Federated(rounds=1)), TIMEOUT_S, self.emit, lambda: False)
+        self.pool = stack.enter_context(ThreadPoolExecutor(1))
+        self.address = stack.enter_context(
+            listen("127.0.0.1", 0, self.identity, consortium.roster.values(), self.hub.serve)
+        )
+
+    def emit(self, kind, text="", **values):
+        self.texts.append(text)
+
+    def dial(self, name):
+        identity = Identity.read(self.folder / f"{name}.key")
+        return self.stack.enter_context(Connection(self.address, identity, self.identity.party, ""))
+
+    def join(self, name, wait=True):
+        connection = self.dial(name)
+        assert receive(connection) == self.hub.federation.offer
+        send(connection, Ready(10, 1.0, [], [], False))
+        assert not wait or not self.hub.wait_for(lambda: [name] * (name not in self.hub.sessions), TIMEOUT_S)
+        return connection
+
+    def ask(self, names, tensors=b"", needed=0):
+        return self.pool.submit(self.hub.ask, dict.fromkeys(names, Evaluate(tensors)), needed)
+
+
+@pytest.fixture
+def served(consortium):
+    with contextlib.ExitStack() as stack:
+        yield Served(consortium, stack)
+
+
+def receive(connection):
+    return messages.decode_request(connection.receive(LIMIT))
+
+
+def send(connection, body):
+    connection.send(messages.encode(Answer(body)))
+
+
+def test_messages_larger_than_grpcs_limit_are_streamed(served):
+    east, data = served.join("east"), os.urandom(9 * CHUNK_BYTES + 1)
+    asked = served.ask(["east"], data)
+    send(east, Update(0, receive(east).tensors[::-1]))
+    assert asked.result()["east"].body.tensors == data[::-1]
+
+
+def test_malformed_and_oversized_answers_are_dropped_and_the_others_count(served):
+    east, north, west = map(served.join, NAMES)
+    asked = served.ask(NAMES)
+    for connection in (east, north, west):
+        receive(connection)
+    east.send(b"\xc1")
+    north.send(bytes(messages.size_limit(served.hub.federation.offer) + 1))
+    send(west, Metrics({}, 1))
+    assert list(asked.result()) == ["west"]
+    assert "Dropped the answer of site east, which sent a malformed message." in served.texts
+    assert any("site north, which sent a message of" in text for text in served.texts)
+    assert "more than" in receive(north).error
+
+
+def test_a_late_answer_is_never_taken_for_the_next_one(served):
+    east = served.join("east")
+    served.hub.timeout_s = 0.01
+    assert served.ask(["east"], b"first").result() == {}
+    served.hub.timeout_s = TIMEOUT_S
+    asked = served.ask(["east"], b"second")
+    for _ in range(2):
+        send(east, Update(0, receive(east).tensors))
+    assert asked.result()["east"].body.tensors == b"second"
+    assert any("stale answer from site east" in text for text in served.texts)
+
+
+def test_a_round_waits_for_a_crashed_site_only_if_it_is_needed(served):
+    east, west = served.join("east"), served.join("west")
+    asked = served.ask(["east", "west"], b"model", needed=2)
+    receive(east), receive(west)
+    send(west, Metrics({}, 1))
+    east.__exit__()
+    east = served.join("east", wait=False)
+    assert receive(east).tensors == b"model"
+    send(east, Metrics({}, 1))
+    assert asked.result().keys() == {"east", "west"}
+
+    asked = served.ask(["east", "west"], needed=1)
+    east.__exit__()
+    receive(west), send(west, Metrics({}, 1))
+    assert asked.result().keys() == {"west"}
+    assert not any("No answer" in text for text in served.texts)
+
+
+def test_removing_a_key_from_the_roster_disconnects_its_site(served):
+    east = served.join("east")
+    (served.folder / "east.key.pub").unlink()
+    served.hub.drop_revoked()
+    assert receive(east) == Finish("The key of east was removed from the roster.")
+    assert "no longer in the server's roster" in receive(served.dial("east")).error
+    assert served.hub.present == []
