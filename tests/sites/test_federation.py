@@ -66,7 +66,9 @@ def test_a_forbidden_tensor_or_metric_never_leaves_the_site(consortium, options)
     consortium.start_site("west", share_tensors=["*.bias"], withhold_tensors=["4.bias"])
     consortium.serve(Federated(rounds=ROUNDS, **options))
     before, after = consortium.train(0), consortium.train(ROUNDS)
-    assert [name for name in before if torch.equal(before[name], after[name])] == ["0.weight"]
+    assert [name for name in before if torch.equal(before[name], after[name])] == (
+        list(before) if options.get("secure") else ["0.weight"]
+    )
     assert list(consortium.server.evaluate(consortium.ask, NAMES)) == ["loss"]
 
     allowed = {"east": {"0.bias", "4.weight", "4.bias"}, "north": {"4.weight", "4.bias"}, "west": {"0.bias"}}
@@ -93,6 +95,7 @@ def test_a_forbidden_tensor_or_metric_never_leaves_the_site(consortium, options)
             ({"secure_threshold": 3}, Federated(rounds=1), "demands secure aggregation"),
             ({"secure_threshold": 3}, Federated(rounds=1, secure=True), "at least 3 sites"),
             ({"task_options": {"width": 9}}, Federated(rounds=1), "'0.weight' is trainable float64 (9, 6) at the site"),
+            ({"task_options": {"dropout": 0.5}}, Federated(rounds=1), "layers or optimizer differ"),
             ({"task_options": {"fails": True}}, Federated(rounds=1), "The details stay there"),
             ({"withhold_tensors": ["0.wieght"]}, Federated(rounds=1), "The details stay there"),
         ]
@@ -234,3 +237,12 @@ def test_a_site_masks_only_with_the_sites_in_its_own_roster(consortium):
 def test_options_of_the_simulator_are_rejected(consortium, options):
     with pytest.raises(ConfigError, match="is not supported between real sites, because"):
         consortium.make_server(Federated(rounds=1, **options))
+
+
+@pytest.mark.full
+def test_a_secure_sum_never_consists_of_the_only_site_that_shares_a_tensor(consortium):
+    for name in NAMES[1:]:
+        consortium.start_site(name, withhold_tensors=["0.weight"])
+    consortium.serve(Federated(rounds=1, secure=True))
+    before, after = consortium.train(0), consortium.train(1)
+    assert [name for name in before if torch.equal(before[name], after[name])] == ["0.weight"]

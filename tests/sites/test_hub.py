@@ -121,3 +121,14 @@ def test_removing_a_key_from_the_roster_disconnects_its_site(served):
     assert receive(east) == Finish("The key of east was removed from the roster.")
     assert "no longer in the server's roster" in receive(served.dial("east")).error
     assert served.hub.present == []
+
+
+def test_a_site_that_is_removed_while_it_checks_the_offer_is_not_admitted(served):
+    east = served.dial("east")
+    receive(east)
+    (served.folder / "east.key.pub").unlink()
+    served.hub.drop_revoked()
+    send(east, Ready(10, 1.0, [], [], False))
+    served.hub.wait_for(lambda: ["east"] * (not any("not admitted" in text for text in served.texts)), TIMEOUT_S)
+    assert "no longer in the server's roster" in receive(east).error
+    assert not served.hub.sessions

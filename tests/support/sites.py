@@ -23,12 +23,15 @@ NAMES, SIZES = ("east", "north", "west"), (40, 25, 57)
 class Clinic(weft.Task):
     """``site`` selects one site's examples. The default is all of them, for a simulation."""
 
-    def __init__(self, site: int = -1, width: int = 200, norm: bool = False, fails: bool = False):
+    def __init__(self, site: int = -1, width: int = 200, norm: bool = False, fails: bool = False, dropout: float = 0.1):
         self.site, self.width, self.norm, self.fails = site, width, norm, fails
+        self.dropout = dropout
 
     def model(self):
         norm = nn.BatchNorm1d(self.width) if self.norm else nn.Identity()
-        return nn.Sequential(nn.Linear(6, self.width), norm, nn.Tanh(), nn.Dropout(0.1), nn.Linear(self.width, 1))
+        return nn.Sequential(
+            nn.Linear(6, self.width), norm, nn.Tanh(), nn.Dropout(self.dropout), nn.Linear(self.width, 1)
+        )
 
     def data(self):
         x = torch.randn(sum(SIZES) + 20, 6, generator=torch.Generator().manual_seed(0))

@@ -37,7 +37,9 @@ class Party:
         except (ValueError, IndexError, x509.ExtensionNotFound):
             is_valid = False
         if not is_valid:
-            raise ConfigError(f"{str(path)!r} is not the key of a site or a server. {CREATE}.")
+            raise ConfigError(
+                f"{str(path)!r} is not the key of a site or a server, or was not copied exactly. {CREATE}."
+            )
         return party
 
     @property
@@ -106,7 +108,7 @@ def read_roster(folder: Path, server: Party) -> dict[str, Party]:
             f"The roster {str(folder)!r} is not a folder. Create it, and copy each site's .pub file to it."
         )
     roster: dict[str, Party] = {}
-    for path in sorted(folder.glob(f"[!.]*{PUBLIC_SUFFIX}")):
+    for path in sorted(each for each in folder.glob("[!.]*") if PUBLIC_SUFFIX in each.name.lower()):
         party = Party.read(path)
         if party.fingerprint == server.fingerprint:
             continue

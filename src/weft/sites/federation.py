@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -32,7 +32,7 @@ from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
 from weft.report.summary import RESULT_KEYS
 from weft.sites import messages
 from weft.sites.messages import Answer, Cohort, Declined, Evaluate, Metrics, Offer, Ready, Request, Train, Update
-from weft.sites.server_model import describe_model, describe_task, make_model
+from weft.sites.server_model import describe_layers, describe_model, describe_task, make_model
 from weft.sites.tensors import BadTensors, pack, read_update
 from weft.task import Parameters, Task
 
@@ -84,7 +84,18 @@ class Federation:
         self.schedule = make_schedule(task, self.optimizer, pattern.rounds, schedule_metric)
         options = {name: value for name, value in registry.options_of(pattern).items() if name != "sites"}
         model = describe_model(self.model)
-        self.offer = Offer(messages.VERSION, run, describe_task(task), model, options, batch, seed, dtype, len(names))
+        self.offer = Offer(
+            messages.VERSION,
+            run,
+            describe_task(task),
+            model,
+            options,
+            batch,
+            seed,
+            dtype,
+            len(names),
+            describe_layers(self.model, self.optimizer),
+        )
         self.sites: dict[str, Ready] = {}  # those that have ever been admitted
         self.server = self._make_server([])
         self.round = 0  # the number of completed rounds
@@ -93,8 +104,12 @@ class Federation:
         self.epsilon = 0.0  # the most example-level privacy that any site has spent
         self.out_of_budget = set[str]()
 
-    def admit(self, name: str, answer: Answer) -> str:
-        """Register a site's answer to the offer. Return why it cannot take part, or ""."""
+    def admit(self, name: str, answer: Answer, others: Collection[str] | None = None) -> str:
+        """Register a site's answer to the offer. Return why it cannot take part, or "".
+
+        ``others`` are the sites that are connected now. The default is all that were ever admitted.
+        """
+        others = self.sites if others is None else others
         if not isinstance(ready := self._body(name, answer), Ready):
             return "It did not accept the offer."
         buffers = dict(self.model.named_buffers())
@@ -103,13 +118,16 @@ class Federation:
             return "Its description of itself is invalid."
         if ready.running and self.pattern.privacy:
             return "Its model has running buffers, which differential privacy does not cover."
-        if not self.sites:  # only a site can find out which buffers training changes
+        if not others and ready.running != list(
+            self.server.model.running
+        ):  # only a site can find out which buffers training changes
             state, self.server = self.server.state(), self._make_server(ready.running)
             self.server.load(state)
         if ready.running != list(self.server.model.running):
-            return "Training changes other buffers of its model than at the other sites. Check its task options."
+            return f"Training changes other buffers of its model than at {', '.join(others)}. Compare the task options."
         if ready.withheld and self.sites.get(name) != ready:
-            self.warn(f"Site {name} withholds {', '.join(ready.withheld)[:MAX_REASON]}, which counts as no change.")
+            effect = "so no site contributes to it" if self.pattern.secure else "which counts as no change"
+            self.warn(f"Site {name} withholds {', '.join(ready.withheld)[:MAX_REASON]}, {effect}.")
         self.sites[name] = ready
         return ""
 
@@ -211,7 +229,9 @@ class Federation:
     def _sum_securely(self, ask: Transport, invited: Sequence[str], asked: Sequence[str], total: int) -> list[str]:
         name_of = {self.roster[name].fingerprint: name for name in invited}
         unit = sum(self.sites[name].weight_per_example for name in asked) / len(asked)
-        first = self._requests(asked, Cohort(list(name_of), total, unit))
+        first = self._requests(
+            asked, Cohort(list(name_of), total, unit, sorted({t for name in asked for t in self.sites[name].withheld}))
+        )
         updates = SecureUpdates(self.pattern, self.server.model, len(self.names), unit)
         keys = {fingerprint: self.roster[name].public_key for fingerprint, name in name_of.items()}
 
@@ -236,14 +256,18 @@ class Federation:
         """Return the mean of each validation metric over the sites that share it, weighted by their examples."""
         model = self.server.model
         answers = ask(dict.fromkeys(present, Evaluate(pack({**model.named, **model.running}))), 0)
-        sums, counts = dict[str, float](), Counter[str]()
+        sums, weights = defaultdict[str, float](float), defaultdict[str, float](float)
         for name in sorted(answers):
             if isinstance(metrics := self._body(name, answers[name]), Metrics) and metrics.examples > 0:
                 for metric, value in metrics.values.items():
-                    if not math.isnan(value) and metric not in RESERVED:
-                        sums[metric] = sums.get(metric, 0.0) + value * metrics.examples
-                        counts[metric] += metrics.examples
-        return {"loss": math.nan} | {metric: total / counts[metric] for metric, total in sums.items()}
+                    if not math.isfinite(value):
+                        self.warn(f"The validation {metric[:100]} of site {name} is {value}, so it is left out.")
+                    elif metric not in RESERVED:
+                        has_weight = metric == "loss" and 0 < metrics.loss_weight < math.inf
+                        weight = metrics.loss_weight if has_weight else metrics.examples
+                        sums[metric] += value * weight
+                        weights[metric] += weight
+        return {"loss": math.nan} | {metric: total / weights[metric] for metric, total in sums.items()}
 
     def _body(self, name: str, answer: Answer) -> object:
         """Return the body of an answer, after recording the privacy spent and reporting a refusal."""

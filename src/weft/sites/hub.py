@@ -16,6 +16,7 @@ from weft.sites.federation import Federation
 from weft.sites.messages import SMALL_BYTES, Answer, Finish, Request, decode_answer, encode, size_limit
 
 POLL_S = 0.2
+NOT_LISTED = "Its key is no longer in the server's roster. Ask the server's operator."
 FINISH_S = 5.0  # how long the server waits for its last message to reach the sites
 
 
@@ -61,7 +62,7 @@ class Hub:
         """Yield the messages for one connection, and pass its answers to the main thread."""
         known = [party for party in self.federation.roster.values() if party.fingerprint == call.fingerprint]
         if not known or not _is_listed(known[0]) or known[0].name not in self.roster:
-            yield encode(Finish("Its key is no longer in the server's roster. Ask the server's operator."))
+            yield encode(Finish(NOT_LISTED))
             return
         if call.is_check:
             yield encode(self.federation.offer)
@@ -102,6 +103,8 @@ class Hub:
 
     def ask(self, requests: Mapping[str, Request], needed: int, can_stop: bool = True) -> dict[str, Answer]:
         """Send the requests and collect the answers. See ``federation.Transport``."""
+        if can_stop and self.should_stop():
+            raise Stopped
         self._requests, self._answers, self._ticket = dict(requests), {}, object()
         for session in self.sessions.values():
             self._dispatch(session)
@@ -111,7 +114,7 @@ class Hub:
 
         try:
             if late := self.wait_for(awaited, self.timeout_s, can_stop):
-                self.emit("warning", text=f"No answer from {', '.join(late)} within {self.timeout_s:g} s.")
+                self.emit("warning", text=f"No answer from {', '.join(late)} in time (--timeout {self.timeout_s:g}).")
         finally:
             self._requests = {}
         return self._answers
@@ -121,8 +124,10 @@ class Hub:
         begun = time.monotonic()
         self._handle_events(0)
         while (names := awaited()) and (waited := time.monotonic() - begun) < timeout_s:
-            if can_stop and self.should_stop():
-                raise Stopped
+            if self.should_stop():
+                if can_stop:
+                    raise Stopped
+                timeout_s = min(timeout_s, waited + FINISH_S)
             if waited >= POLL_S:  # short waits are not worth an event
                 self._show(names)
             self._handle_events(POLL_S)
@@ -177,7 +182,12 @@ class Hub:
 
     def _admit(self, session: Session, answer: Answer | str) -> None:
         name = session.name
-        if why := f"It sent {answer}." if isinstance(answer, str) else self.federation.admit(name, answer):
+        if name not in self.roster:  # it was removed while the site checked the offer
+            why = NOT_LISTED
+        else:
+            others = self.sessions.keys() - {name}
+            why = f"It sent {answer}." if isinstance(answer, str) else self.federation.admit(name, answer, others)
+        if why:
             self.emit("site", text=f"site {name} was not admitted. {why}")
             session.outbox.put((None, Finish(why)))
             return

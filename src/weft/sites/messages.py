@@ -22,7 +22,8 @@ class TensorInfo(msgspec.Struct, frozen=True, array_like=True):
     shape: tuple[int, ...]
     dtype: str
     trainable: bool
-    checksum: float  # the sum of absolute initial values, to compare the tensors that are never sent
+    checksum: float  # of the initial values, to compare the tensors that are never sent
+    magnitude: float  # the same sum of their absolute values
 
 
 class Offer(Message, frozen=True, forbid_unknown_fields=False):
@@ -37,6 +38,7 @@ class Offer(Message, frozen=True, forbid_unknown_fields=False):
     seed: int
     dtype: str
     sites: int
+    layers: str = ""  # a digest of the layers' settings and the optimizer's class
 
 
 class Ready(Message, frozen=True):
@@ -47,6 +49,7 @@ class Ready(Message, frozen=True):
     running: list[str]  # the buffers that training changes
     withheld: list[str]  # the tensors that the site never sends
     shares_loss: bool
+    metrics: list[str] = []  # the validation metrics that the site shares
 
 
 class Cohort(msgspec.Struct, frozen=True):
@@ -55,6 +58,7 @@ class Cohort(msgspec.Struct, frozen=True):
     sites: list[str]  # fingerprints
     total: int  # the sum of the connected sites' weights, which are their numbers of examples or 1 each
     unit: float  # a typical weight per example
+    withheld: list[str]  # what any site withholds is left out by all, or else a sum could contain only one update
 
 
 class Train(Message, frozen=True):
@@ -84,6 +88,7 @@ class Evaluate(Message, frozen=True):
 class Metrics(Message, frozen=True):
     values: dict[str, float]
     examples: int
+    loss_weight: float = 0.0  # the count over which the loss is averaged, such as tokens
 
 
 class Declined(Message, frozen=True):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
 from weft.driver.validation import join_address
-from weft.errors import WeftError
+from weft.errors import ConfigError, WeftError
 from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
@@ -20,6 +20,7 @@ from weft.patterns.training.optimizers.optimizer_state import load_optimizer_sta
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.resilience.checkpoint import check_same_model
+from weft.resilience.scoreboard import Scores
 from weft.sites.federation import Federation
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
         ctx.emit("site", text=f"listening on {address} for {', '.join(roster)}", address=address)
         try:
             run.wait_for_sites(everyone=True)
+            run.check_monitored_metrics()
             if run.has_ended or ctx.scoreboard.is_due(federation.round):  # resumed before this round's evaluation
                 yield run.safe_point(StepReport())
             while not run.has_ended:
@@ -104,6 +106,16 @@ class ServedRun:
         if everyone:
             hub.wait_for(absent, min(START_S, options.timeout_s))
 
+    def check_monitored_metrics(self) -> None:
+        """Raise ConfigError if the run depends on a validation metric that none of the sites shares."""
+        board, shared = self.ctx.scoreboard, {m for site in self.federation.sites.values() for m in site.metrics}
+        for metric in (*(each.metric for each in (board.keep, board.stop) if each), self.ctx.facts.schedule_metric):
+            if metric and metric not in shared and self.federation.sites:
+                raise ConfigError(
+                    f"--keep-best, --stop-early or the task's scheduler monitors the validation {metric}, but no site "
+                    "shares it. Add it to share_metrics in the site files, or monitor another metric."
+                )
+
     def next_round(self) -> StepReport:
         """Complete one round, or end the run because the privacy budget is used up."""
         federation, hub, report = self.federation, self.hub, StepReport()
@@ -132,7 +144,9 @@ class ServedRun:
         if self.failed == MAX_FAILED_ROUNDS and not self._is_out_of_budget():
             raise WeftError(f"{text} That is {self.failed} failures in a row. The warnings above name the sites.")
         self.ctx.emit("warning", text=text)
-        if self.pattern.secure and not self._is_out_of_budget():  # sites unmask a round for only one set of survivors
+        # Sites unmask a round for only one set of survivors, so repeating it may never succeed.
+        is_last = self.federation.round + 1 == self.ctx.total_steps
+        if self.pattern.secure and self.failed > 1 and not (is_last or self._is_out_of_budget()):
             self.federation.advance()
 
     def _release(self) -> Mechanism:
@@ -158,12 +172,17 @@ class ServedRun:
 
     def safe_point(self, report: StepReport) -> SafePoint:
         federation = self.federation
-        scored = partial(step_on_scores, federation.schedule)
+
+        def scored(scores: Scores) -> None:
+            if scores.metrics.get(self.ctx.facts.schedule_metric) is not None:  # no site may have answered
+                step_on_scores(federation.schedule, scores)
+
         at_safe_point = (self._parts, False, dict, self._evaluate, scored)
         stop = self.ctx.stop_requested()
         return SafePoint(federation.round, stop, self.has_ended, report, *at_safe_point, why_ended=self.why_ended)
 
     def _evaluate(self) -> dict[str, float]:
+        self.hub.drop_revoked()
         ask = partial(self.hub.ask, can_stop=False)
         metrics = self.federation.evaluate(ask, sorted(self.hub.sessions))
         self.ctx.emit("participation", updates=dict(self.federation.updates))

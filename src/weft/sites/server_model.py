@@ -17,8 +17,10 @@ from weft.driver.validation import join_address
 from weft.errors import ConfigError, TaskError
 from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
+from weft.patterns.preflight.data_samples import GOLDEN
 from weft.patterns.preflight.model import check_complex, check_lazy, trainable
 from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
+from weft.patterns.training.attributes.attribute_state import sampled
 from weft.patterns.training.batch_placement import enter_training, place_model
 from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
@@ -56,17 +58,21 @@ def describe_task(task: Task) -> str:
     return f"{type(task).__name__} {hashlib.sha256(chr(10).join(lines).encode()).hexdigest()[:32]}"
 
 
-@torch.no_grad()
 def describe_model(model: nn.Module) -> dict[str, TensorInfo]:
-    return {
-        name: TensorInfo(
-            tuple(t.shape),
-            dtype_name(t),
-            t.requires_grad,
-            float(t.abs().sum(dtype=torch.float64)) if t.is_floating_point() else 0.0,
-        )
-        for name, t in (*model.named_parameters(), *model.named_buffers())
-    }
+    return {name: _describe_tensor(t) for name, t in (*model.named_parameters(), *model.named_buffers())}
+
+
+def _describe_tensor(tensor: torch.Tensor) -> TensorInfo:
+    values = sampled(tensor.detach()).cpu().flatten().real.double().nan_to_num(posinf=1e9, neginf=-1e9)
+    values = values * (1 + torch.arange(len(values), dtype=torch.float64) * GOLDEN % 1)  # so that order matters
+    sums = float(values.sum()), float(values.abs().sum())
+    return TensorInfo(tuple(tensor.shape), dtype_name(tensor), tensor.requires_grad, *sums)
+
+
+def describe_layers(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
+    """Return a digest of what task options commonly change besides tensors, such as dropout or the optimizer."""
+    layers = [(type(m).__name__, m.extra_repr() * type(m).__module__.startswith("torch.")) for m in model.modules()]
+    return hashlib.sha256(repr([layers, type(optimizer).__name__, len(optimizer.param_groups)]).encode()).hexdigest()
 
 
 def dtype_name(tensor: torch.Tensor) -> str:

@@ -152,9 +152,17 @@ class Site:
 
     def _update(self, trainer: SiteTrainer, request: Train) -> Update:
         """Train for one round. A repeated request gets the stored update, so that it spends no further privacy."""
-        same = (trainer.offer, request.round, request.options, request.tensors, trainer.withheld, trainer.shares_loss)
+        same = (
+            trainer.offer,
+            request.round,
+            request.options,
+            request.tensors,
+            trainer.ready(),
+            trainer.examples,
+            trainer.facts.samples,
+        )
         digest, last = hashlib.sha256(messages.encode(same)).digest(), self.state.last_reply
-        if last is not None and last.request == digest:
+        if last is not None and last.request == digest and last.update.tensors:
             self.say(f"round {self._round}: sending the stored update again")
             return last.update
         if trainer.mechanism is not None:
@@ -202,12 +210,19 @@ class Site:
         roster = {fingerprint: known[fingerprint] for fingerprint in cohort.sites}
         weight = trainer.examples if pattern.counts == "examples" else 1
         is_complete = me in roster and len(roster) == pattern.invited(trainer.offer.sites) >= MIN_SECURE_CLIENTS
-        if not (is_complete and cohort.total >= weight and cohort.unit > 0):
+        if not (
+            is_complete and cohort.total >= weight and cohort.unit > 0 and {*trainer.withheld} <= {*cohort.withheld}
+        ):
             raise Refused("The server's list of sites for secure aggregation does not match its offer.")
         updates = SecureUpdates(pattern, trainer.global_model, trainer.offer.sites, cohort.unit)
 
         def reply() -> ClientUpdates:
-            return read_update(self._update(trainer, request), 0, trainer.global_model, None, trainer.withheld)
+            model = trainer.global_model
+            sent = read_update(self._update(trainer, request), 0, model, None, trainer.withheld)
+            for name, buffer, start in zip(model.running, model.buffers, model.start_buffers, strict=True):
+                if name in cohort.withheld:
+                    buffer.copy_(start)
+            return trainer.zero_withheld(sent, cohort.withheld) if sent.clients else sent
 
         def vector() -> RingVector | None:
             try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 import tomllib
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -16,6 +18,7 @@ from weft.settings.options import check_positive, construct
 
 MAX_BYTES = 1 << 20
 DEFAULT_DELTA = 1e-5
+PATHS = ("task", "server_key", "key", "roster", "state")
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,8 @@ class SiteFile:
     def __post_init__(self) -> None:
         for name in ("wait_s", "threads", "min_examples"):
             check_positive(name, getattr(self, name))
+        if self.wait_s == math.inf:
+            raise ConfigError("wait_s=inf is invalid. Use a number of seconds.")
         if self.device not in ("auto", "cpu", "cuda"):
             raise UnknownName.of("device", self.device, ("auto", "cpu", "cuda"))
         if self.proxy and not self.proxy.startswith("http://"):
@@ -72,7 +77,16 @@ class SiteFile:
             raise ConfigError(f"{str(path)!r} is not encoded in UTF-8, as TOML requires. Save it as UTF-8.") from None
         except (tomllib.TOMLDecodeError, RecursionError) as error:
             raise ConfigError(f"{str(path)!r} is not valid TOML: {error}.") from error
-        return construct(cls, {"state": f"{path.stem}.state"} | table, f"the site file {path.name}")
+        for key, value in table.items():
+            if isinstance(value, bool):
+                raise ConfigError(
+                    f"{key} = {str(value).lower()} in {path.name} is invalid. No key takes true or false."
+                )
+            if key in PATHS and isinstance(value, str):
+                table[key] = os.path.expanduser(value)
+        # The state follows the key, so that a copy of this file does not get a fresh privacy budget.
+        state = f"{os.path.splitext(str(table.get('key') or path.name))[0]}.state"
+        return construct(cls, {"state": state} | table, f"the site file {path.name}")
 
     @property
     def budget(self) -> Budget | None:

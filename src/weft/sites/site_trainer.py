@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -37,13 +36,13 @@ from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import ModelBuffers
 from weft.privacy.accounting import Mechanism
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
-from weft.sites.server_model import describe_model
+from weft.sites.server_model import describe_layers, describe_model
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
 from weft.task import Parameters, Task, count_examples
 from weft.task_loading import load_task, mark_private
 
-CHECKSUM_TOLERANCE = 1e-4  # the same seed can give slightly different values on another processor
+CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 
 
 class Refused(WeftError):
@@ -92,11 +91,18 @@ class SiteTrainer:
         self.buffers.begin()
 
         optimizer = task.optimizer(Parameters(self.params))
+        if offer.layers not in ("", describe_layers(self.model, optimizer)):
+            raise Refused(
+                "The site's layers or optimizer differ from the server's, for example in a dropout rate or the "
+                "optimizer's class. Use the same task options for them."
+            )
         download = make_compression(pattern.compress_values, self.params, (), offer.seed)
         buffers = {n: buffer for n, buffer in self.model.named_buffers() if n in running}
         self.global_model = GlobalModel(self.params, buffers, optimizer, download)
         compression = make_compression(pattern.compress, self.params, self.withheld, offer.seed, pattern.rounds)
-        self.upload = Upload(pattern.privacy, compression, self._zero_withheld)
+        self.upload = Upload(
+            pattern.privacy, compression, lambda updates, _: self.zero_withheld(updates, self.withheld)
+        )
         self.training = LocalTraining(
             task=task,
             model=self.model,
@@ -140,11 +146,7 @@ class SiteTrainer:
                     f"{_layout(there)} at the server. Use the same task options for the model."
                 )
             is_sent = here.trainable or name in running
-            if (
-                not is_sent
-                and not math.isclose(here.checksum, there.checksum, rel_tol=CHECKSUM_TOLERANCE)
-                and not math.isnan(here.checksum)
-            ):
+            if not is_sent and abs(here.checksum - there.checksum) > CHECKSUM_TOLERANCE * here.magnitude:
                 raise Refused(
                     f"The site's model differs from the server's: {name!r} is never trained or sent, but has other "
                     "values at the site. Use the same pretrained weights and constants."
@@ -162,11 +164,18 @@ class SiteTrainer:
             some = np.arange(min(self.examples, self.offer.batch))
             weight = count_examples(self.task, self.batches(some)) / len(some) or 1.0
         examples = 0 if pattern.privacy.level == "client" else self.examples
-        return Ready(examples, weight, list(self.global_model.running), self.withheld, self.shares_loss)
+        return Ready(
+            examples, weight, list(self.global_model.running), self.withheld, self.shares_loss, self.shared_metrics
+        )
 
     @property
     def shares_loss(self) -> bool:
         return TRAIN_LOSS in self.file.share_metrics and not self.pattern.privacy
+
+    @property
+    def shared_metrics(self) -> list[str]:
+        is_large = len(self.test_batches.dataset) >= self.file.min_examples
+        return sorted({*self.file.share_metrics} - {TRAIN_LOSS}) if is_large else []
 
     def receive(self, tensors: bytes, number: int | None = None) -> None:
         """Load the global model for round ``number``, or for an evaluation, for which it is never compressed."""
@@ -196,19 +205,20 @@ class SiteTrainer:
 
     def evaluate(self) -> Metrics:
         """Return the validation metrics of the received model that the site shares."""
-        examples, shared = len(self.test_batches.dataset), {*self.file.share_metrics} - {TRAIN_LOSS}
-        if not shared or examples < self.file.min_examples:
+        examples, shared = len(self.test_batches.dataset), self.shared_metrics
+        if not shared:
             return Metrics({}, 0)
         everything = np.arange(examples)
         totals = evaluate_examples(self.training, self.facts, self.buffers, self.test_batches, everything)
-        return Metrics({name: value for name, value in totals.summary().items() if name in shared}, examples)
+        values = {name: value for name, value in totals.summary().items() if name in shared}
+        return Metrics(values, examples, float(totals.counts["loss"]) if "loss" in shared else 0.0)
 
     def _load(self, indices: Indices) -> Any:
         return self.batches(indices - self.first)
 
-    def _zero_withheld(self, updates: ClientUpdates, number: int) -> ClientUpdates:
+    def zero_withheld(self, updates: ClientUpdates, withheld: Collection[str]) -> ClientUpdates:
         for name, update in zip(self.params, updates.updates, strict=True):
-            if name in self.withheld:
+            if name in withheld:
                 update.zero_()
         return updates
 

@@ -113,7 +113,12 @@ class DeployedFederated(Federated):
         quorum_of(self, len(facts.federated.sites), self.sites.quorum)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        return privacy_plan.notes(self, facts.federated.noise, len(facts.federated.sites))
+        options = (
+            "The -t options set the server's model and the optimizer's settings. Each site has its own for the rest."
+        )
+        return privacy_plan.notes(self, facts.federated.noise, len(facts.federated.sites)) + [options] * bool(
+            config.task.options
+        )
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         events = [event for event in events if event.kind in ("privacy", "participation")]
