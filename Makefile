@@ -12,6 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The extras of each installation level. Each level includes the one before it.
 EXTRAS_demo := tasks
+EXTRAS_sites := tasks,sites
 EXTRAS_test := test
 EXTRAS_dev := dev,tensorboard,mlflow,wandb,pretrained,prometheus
 
@@ -25,6 +26,11 @@ install: .venv/.installed-dev
 # Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
 demo: .venv/.installed-demo
 	$(BIN)/weft compare digits --workers 2 --rounds 1 --max-slowdown 3 --no-checks
+
+# Train one model at three hospitals that keep their data, by running the commands of docs/sites.md.
+.PHONY: demo-sites
+demo-sites: .venv/.installed-sites
+	PATH="$(CURDIR)/$(BIN):$$PATH" bash docs/run_sites.sh
 
 test: .venv/.installed-test
 	$(PYTEST) --tier unit,smoke $(TESTS)

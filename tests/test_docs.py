@@ -32,9 +32,12 @@ from weft.cli import app
 from weft.comm.tls import make_key
 from weft.finished_run.difference import final_parameters
 from weft.patterns import registry
+from weft.patterns.federated.deployed import SIMULATOR_ONLY
 from weft.settings.options import describe, parse_assignments
+from weft.sites.site_file import SiteFile
 from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
+from weft.testing.hosts import hosts
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -62,6 +65,8 @@ def blocks() -> Iterator[Block]:
     for page in PAGES:
         if page.name == "pretrained.md":  # test_pretrained.py runs its blocks, with a model that needs no download
             continue
+        if page.name == "sites.md":  # its commands depend on each other, so they run as one script
+            continue
         for indent, kind, text in BLOCK.findall(page.read_text()):
             yield Block(page.name, kind, textwrap.dedent(text) if indent else text)
 
@@ -79,6 +84,8 @@ def test_every_documented_command_parses() -> None:
         for words in map(shlex.split, commands_in(page.read_text())):
             if words[0] != "weft" and ("-m", "weft") not in pairwise(words):
                 continue
+            if "&>" in words:
+                del words[words.index("&>") :]
             command, args = cli, words[words.index("weft") + 1 :]
             try:
                 while hasattr(command, "commands"):
@@ -229,6 +236,24 @@ def test_the_batch_script_for_slurm(workplace: Path) -> None:
     assert script.startswith("#!/bin/bash\n"), "sbatch rejects a script without it"
     run_in_shell(SLURM + script)
     assert (workplace / "shared" / "17" / "result.json").is_file()
+
+
+@pytest.mark.hosts
+@pytest.mark.multiprocess
+def test_the_walkthrough_of_three_hospitals() -> None:
+    """It runs on a virtual host, where its port is free."""
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    with hosts(1) as (host,):
+        done = host.run(["bash", str(ROOT / "docs" / "run_sites.sh")], env=env, timeout=280, check=False)
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-2000:]
+    assert float(re.findall(r"largest difference ([\d.e-]+)", done.stdout)[0]) < 1e-5
+
+
+def test_the_page_of_sites_is_current() -> None:
+    page = (ROOT / "docs" / "sites.md").read_text()
+    assert f"```toml\n{(ROOT / 'examples/sites/north.toml').read_text()}```" in page
+    assert [key for key in SiteFile.__dataclass_fields__ if f"\n| `{key}` |" not in page] == []
+    assert set(re.findall(r"`(\w+)`(?=.*\| Rejected)", page)) == SIMULATOR_ONLY.keys()
 
 
 class Fragments(weft.Task):
