@@ -126,6 +126,9 @@ class Connection:
     """
 
     def __init__(self, address: str, identity: Identity, server: Party, proxy: str, is_check: bool = False) -> None:
+        if proxy:  # gRPC would let these variables override the explicit proxy
+            for name in ("no_proxy", "no_grpc_proxy"):
+                os.environ.pop(name, None)
         credentials = grpc.ssl_channel_credentials(server.pem, identity.key_pem, identity.party.pem)
         options = [*KEEPALIVE, ("grpc.ssl_target_name_override", PARTY_HOST), ("grpc.use_local_subchannel_pool", 1)]
         self._channel = grpc.secure_channel(address, credentials, options + [("grpc.http_proxy", proxy)] * bool(proxy))

@@ -261,6 +261,11 @@ class Summary:
         self._speed.reset()
 
     @property
+    def has_loss(self) -> bool:
+        """False if the run withholds its training loss, as private runs do and sites may."""
+        return bool(self.curve.points) or not (self.privacy or self.sites)
+
+    @property
     def loss(self) -> float:
         """The bias-corrected exponential moving average of the loss, or the latest loss if that is non-finite."""
         if not math.isfinite(self._last_loss) or not self._smooth_weight:

@@ -274,7 +274,8 @@ class LiveView:
             return f"{progress}  {_sites(s.sites)}"
         parts = [
             progress,
-            f"loss {format_metric(s.loss)}" if s.privacy is None else _spent(s.privacy),
+            *([f"loss {format_metric(s.loss)}"] if s.has_loss else []),
+            *([_spent(s.privacy)] if s.privacy else []),
             f"{format_count(s.examples_per_s)} examples/s",
             _shares_text(s.shares).plain,
         ]
@@ -312,7 +313,8 @@ class LiveView:
         left = self._left()
         rows: list[tuple[str, RenderableType]] = [
             ("step", Progress(s.step, steps, f"{done}  {left} left" if left else done)),
-            ("loss", Curve(s.curve.points, 2, s.loss)) if s.privacy is None else ("privacy", _spent(s.privacy)),
+            *([("loss", Curve(s.curve.points, 2, s.loss))] if s.has_loss else []),
+            *([("privacy", _spent(s.privacy))] if s.privacy else []),
         ]
         if s.evals:
             at, metrics = s.evals[-1]
@@ -419,9 +421,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         )
     if result.get("ended_early"):
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
-    if summary.privacy is None:
+    if summary.has_loss:
         rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
-    else:
+    if summary.privacy is not None:
         rows.append(
             ("privacy", Text.assemble((_spent(summary.privacy), "bold"), " · validation metrics are not private"))
         )

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import torch
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from weft.comm.identity import Identity, Party, read_roster
 from weft.driver.request import make_task_ref
@@ -22,7 +23,7 @@ from weft.patterns.federated.secure_updates import Overflow, SecureUpdates
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
 from weft.privacy.secure_sum.client import ProtocolViolation, SecureClient
-from weft.privacy.secure_sum.messages import Advertise, MaskedInput, SecureRequest, Survivors, Unmasking
+from weft.privacy.secure_sum.messages import Advertise, AllKeys, MaskedInput, SecureRequest, Survivors, Unmasking
 from weft.privacy.secure_sum.primitives import RingVector
 from weft.settings.options import construct
 from weft.sites import messages
@@ -67,6 +68,7 @@ class Site:
         self._round: int | None = None  # counted from 1
         self._secure: SecureClient | None = None
         self._survivors: list[str] = []
+        self._unknown = set[str]()
 
     def close(self) -> None:
         self.state.close()
@@ -202,12 +204,9 @@ class Site:
             *read_roster(Path(self.file.roster), Party.read(Path(self.file.server_key))).values(),
         ]
         known, me = {party.fingerprint: party.public_key for party in parties}, identity.party.fingerprint
-        if unknown := [fingerprint for fingerprint in cohort.sites if fingerprint not in known]:
-            raise Refused(
-                f"The server invited a site whose key is not in this site's roster (fingerprint {unknown[0][:16]}). "
-                "Get that site's .pub file from its operator."
-            )
-        roster = {fingerprint: known[fingerprint] for fingerprint in cohort.sites}
+        self._unknown = {*cohort.sites} - known.keys()  # harmless as long as they are absent
+        nobody = ec.generate_private_key(ec.SECP256R1()).public_key()
+        roster = {fingerprint: known.get(fingerprint, nobody) for fingerprint in cohort.sites}
         weight = trainer.examples if pattern.counts == "examples" else 1
         is_complete = me in roster and len(roster) == pattern.invited(trainer.offer.sites) >= MIN_SECURE_CLIENTS
         if not (
@@ -236,6 +235,11 @@ class Site:
     def _continue_securely(self, request: SecureRequest) -> Any:
         if self._secure is None:
             raise ProtocolViolation("The site restarted during this round, and its masks are gone.")
+        if isinstance(request, AllKeys) and (unknown := self._unknown & request.keys.keys()):
+            raise Refused(
+                f"The server invited a site whose key is not in this site's roster (fingerprint {min(unknown)[:16]}). "
+                "Get that site's .pub file from its operator."
+            )
         if isinstance(request, Survivors):
             self._survivors = sorted(request.names)
             if self.state.unmasked.get((self._run, self._round), self._survivors) != self._survivors:

@@ -100,6 +100,8 @@ def run_site(path: Path, say: Say) -> None:
                 return
             except Unreachable as error:
                 problem = dialer.explain(error)
+                if site.trainer is not None:  # it was admitted before, so a proxy may be closing the connection
+                    problem = CommError(f"Cannot reach the server at {site.file.server} again.")
                 rejections = rejections + 1 if isinstance(problem, ConfigError) else 0
                 if rejections == REJECTIONS or time.monotonic() - lost_at > site.file.wait_s:
                     raise problem from None
