@@ -9,26 +9,21 @@ leaves the previous checkpoint intact. Loading verifies the checksums and names 
 unpickled.
 """
 
-from weft.resilience.checkpoint.disk import check_writable, writing
 from weft.resilience.checkpoint.parameter_distance import Difference, largest_difference
-from weft.resilience.checkpoint.parts import Part
 from weft.resilience.checkpoint.same_model import check_same_model, describe_differences
 from weft.resilience.checkpoint.state import Json, State
 from weft.resilience.checkpoint.store import (
     Checkpoint,
-    Manifest,
-    Saved,
-    begin,
     commit,
-    list_checkpoints,
     load,
     newest_good,
     read_manifest,
     save,
-    step_of,
     verify,
     write_part,
 )
+from weft.resilience.checkpoint_folder import Manifest, Part, Saved, begin, list_checkpoints, step_of
+from weft.resilience.disk import check_writable, writing
 
 __all__ = [
     "Checkpoint",

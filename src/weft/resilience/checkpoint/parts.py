@@ -7,7 +7,6 @@ checksummed on the way.
 from __future__ import annotations
 
 import os
-import re
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,33 +17,10 @@ import torch
 from torch import Tensor
 
 from weft.comm.collectives import byte_view
-from weft.errors import CheckpointError
-from weft.resilience.checkpoint.disk import writing
 from weft.resilience.checkpoint.state import DTYPE_OF, NAME_OF, Json
+from weft.resilience.checkpoint_folder import Part, file_of
+from weft.resilience.disk import writing
 from weft.serialization.bounded_json import decode_json
-
-
-class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The manifest's entry for one checkpoint file, with its size, its checksums and the structure of its state."""
-
-    name: str
-    bytes: int  # the size of the file
-    header_bytes: int
-    header_crc32: int
-    crc32: dict[str, int]  # by tensor, in file order
-    state: Json  # the state's tree, with {"$tensor": name} in place of each tensor
-
-    @property
-    def file(self) -> str:
-        return _file(self.name)
-
-
-def check_name(name: str) -> None:
-    if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII):
-        raise CheckpointError(
-            f"{name!r} is not a valid name for a checkpoint file. Use only letters, digits, '_', '-' and '.', and do "
-            "not start with '-' or '.'. An example is 'worker-0'."
-        )
 
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:
@@ -53,7 +29,7 @@ def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, 
     tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
     header, crc32 = _header(tensors), {}
     nbytes = len(header) + sum(tensor.nbytes for tensor in tensors.values())
-    path = directory / _file(name)
+    path = directory / file_of(name)
     with writing(path, nbytes), path.open("wb") as file:
         file.write(header)
         for key, tensor in tensors.items():
@@ -87,10 +63,6 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
     except msgspec.DecodeError as error:
         problems.append(f"the header of {part.file} cannot be read ({error})")
     return tensors, problems
-
-
-def _file(name: str) -> str:
-    return f"{name}.safetensors"
 
 
 def _header(tensors: Mapping[str, Tensor]) -> bytes:

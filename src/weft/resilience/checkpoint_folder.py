@@ -1,0 +1,246 @@
+"""The files of a run's checkpoints: their names, manifests, atomic publication and pruning.
+
+This module does not import torch, so that the launcher can write and copy checkpoints in the background.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import shutil
+import time
+import zlib
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import psutil
+
+from weft.config import fsync_directory
+from weft.errors import CheckpointError, DamagedCheckpoint
+from weft.resilience.disk import writing
+from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.utils.shell_commands import weft_command
+
+VERSION = 1
+MANIFEST = "manifest.json"
+
+
+class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The manifest's entry for one checkpoint file, with its size, its checksums and the structure of its state."""
+
+    name: str
+    bytes: int  # the size of the file
+    header_bytes: int
+    header_crc32: int
+    crc32: dict[str, int]  # by tensor, in file order
+    state: Any  # the state's tree, with {"$tensor": name} in place of each tensor
+
+    @property
+    def file(self) -> str:
+        return file_of(self.name)
+
+
+def check_name(name: str) -> None:
+    if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII):
+        raise CheckpointError(
+            f"{name!r} is not a valid name for a checkpoint file. Use only letters, digits, '_', '-' and '.', and do "
+            "not start with '-' or '.'. An example is 'worker-0'."
+        )
+
+
+def file_of(name: str) -> str:
+    return f"{name}.safetensors"
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The index of a checkpoint. ``world`` is the run's world size, and ``meta`` is the value passed to ``commit``."""
+
+    step: int
+    world: int
+    meta: Any
+    parts: list[Part]
+
+
+@dataclass(frozen=True)
+class Saved:
+    path: Path
+    bytes: int
+    seconds: float
+
+
+def begin(root: Path, step: int) -> Path:
+    """Create the staging directory of a new checkpoint, and remove those that killed writers left behind.
+
+    With several processes, the coordinator calls ``begin`` and shares the path. Each process calls ``write_part`` and
+    sends its Part back, and the coordinator calls ``commit``. Only one checkpoint per root may be in progress.
+    """
+    with writing(root):
+        root.mkdir(parents=True, exist_ok=True)
+        fsync_directory(root.parent)
+        leftovers = [path for path in root.glob(".saving-*") if not _is_being_written(path)]
+        for leftover in (*leftovers, *root.glob(".removing-*")):
+            shutil.rmtree(leftover, ignore_errors=True)
+        staging = root / f".saving-{step:08d}-{os.getpid()}-{secrets.token_hex(4)}"
+        staging.mkdir()
+    return staging
+
+
+def _is_being_written(staging: Path) -> bool:
+    """Return True if the directory ``staging`` belongs to another process that is still alive on this host."""
+    pid = staging.name.split("-")[2]
+    return pid.isdecimal() and int(pid) != os.getpid() and psutil.pid_exists(int(pid))
+
+
+def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int] = ()) -> Saved:
+    """Write the manifest, publish the checkpoint with an atomic rename, and delete old checkpoints.
+
+    The ``keep`` newest intact checkpoints are kept, counting the new one. Here, intact means that the manifest and the
+    file sizes are valid. The steps in ``spare`` are always kept. Intact checkpoints of later steps are also kept, so
+    that a writer that was suspended cannot delete the work of its replacement. A damaged checkpoint stays available for
+    inspection until it is too old.
+
+    The ``seconds`` field of the result measures only this call.
+    """
+    start = time.perf_counter()
+    step, parts = manifest.step, manifest.parts
+    data = _seal(msgspec.json.format(msgspec.json.encode(manifest), indent=1)[1:])
+    if is_too_deep(data):
+        raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
+    root, path = staging.parent, _free_name(staging.parent, step)
+    with writing(path, len(data)):
+        with (staging / MANIFEST).open("wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        fsync_directory(staging)
+        os.rename(staging, path)
+        fsync_directory(root)
+    with writing(root):
+        _prune(root, path, keep, spare)
+    return Saved(path, len(data) + sum(part.bytes for part in parts), time.perf_counter() - start)
+
+
+def _free_name(root: Path, step: int) -> Path:
+    """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
+    times = max((times for found, times, _ in _named(root) if found == step), default=0)
+    return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
+
+
+def _prune(root: Path, newest: Path, keep: int, spare: Collection[int]) -> None:
+    own = _number(newest)[0]
+    kept = {own}
+    for path in reversed(list_checkpoints(root)):
+        step, _ = _number(path)
+        if path == newest:
+            continue
+        if step in kept or (len(kept) >= keep and step not in spare and not (step > own and _looks_intact(path))):
+            _remove(path)
+        elif _looks_intact(path):
+            kept.add(step)
+
+
+def _remove(path: Path) -> None:
+    """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
+
+    ``begin`` removes any leftovers.
+    """
+    aside = path.with_name(f".removing-{path.name}-{secrets.token_hex(4)}")
+    with contextlib.suppress(FileNotFoundError):  # a worker and the launcher may prune at the same time
+        os.rename(path, aside)
+    shutil.rmtree(aside, ignore_errors=True)
+
+
+def list_checkpoints(root: Path) -> list[Path]:
+    """Return the committed checkpoints under ``root``, oldest first, without verifying them."""
+    return [path for _, _, path in sorted(_named(root))]
+
+
+def step_of(path: Path) -> int:
+    """Return the step in a checkpoint's name."""
+    return _number(path)[0]
+
+
+def read_encoded_manifest(path: Path) -> Manifest:
+    """Read and verify a manifest, without decoding its ``meta``. Raise CheckpointError if that fails."""
+    try:
+        data = (path / MANIFEST).read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        raise CheckpointError(
+            f"{path} is not a checkpoint, because it has no {MANIFEST}. Checkpoints are in RUN/checkpoints/step-*."
+        ) from None
+    except OSError as error:
+        raise damaged(path, f"{MANIFEST} cannot be read ({error.strerror})") from error
+    head = _SEAL.match(data)
+    if not head or data != _seal(data[head.end() :], int(head[1])):
+        raise damaged(path, f"{MANIFEST} does not match its checksum, or belongs to another program")
+    if int(head[1]) != VERSION:
+        raise CheckpointError(
+            f"Checkpoint {path} has format {int(head[1])}, but this version of Weft reads format {VERSION}. Use the "
+            "version of Weft that saved it."
+        )
+    try:
+        return decode_json(b"{" + data[head.end() :], Manifest)
+    except msgspec.DecodeError as error:
+        raise damaged(path, f"{MANIFEST} cannot be read ({error})") from error
+
+
+def wrong_files(path: Path, manifest: Manifest) -> list[str]:
+    """List the files that are missing, unexpected or of the wrong size."""
+    expected = {part.file: part.bytes for part in manifest.parts}
+    found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
+    del found[MANIFEST]
+    problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
+    for name, size in expected.items():
+        if name not in found:
+            problems.append(f"{name} is missing")
+        elif found[name] != size:
+            problems.append(f"{name} is {found[name]} bytes long, but {size} were saved")
+    return problems
+
+
+def _looks_intact(path: Path) -> bool:
+    try:
+        return not wrong_files(path, read_encoded_manifest(path))
+    except (CheckpointError, FileNotFoundError):
+        return False
+
+
+def damaged(path: Path, why: str) -> DamagedCheckpoint:
+    return DamagedCheckpoint(
+        f"Checkpoint {path} is damaged: {why}. Restore it from a copy, or resume from an older one "
+        f"({weft_command('ckpt', 'list', path.parent.parent)} shows which are good)."
+    )
+
+
+# ---- names and seal
+
+_NAME = re.compile(r"step-(\d{8,})(?:-(\d+))?")
+
+
+def _named(root: Path) -> Iterator[tuple[int, int, Path]]:
+    if root.is_dir():
+        yield from ((*_number(path), path) for path in root.iterdir() if _NAME.fullmatch(path.name))
+
+
+def _number(path: Path) -> tuple[int, int]:
+    """Parse a checkpoint's folder name into (step, save number). The first save of a step has the number 1."""
+    match = _NAME.fullmatch(path.name)
+    assert match
+    return int(match[1]), int(match[2] or 1)
+
+
+# The manifest's first line holds the CRC32 of the rest. The CRC is seeded with the version, so it covers that too.
+_SEAL = re.compile(rb'\{"weft_checkpoint": (\d{1,9}), "crc32": "[0-9a-f]{8}",\n')
+
+
+def _seal(body: bytes, version: int = VERSION) -> bytes:
+    """Return the contents of a manifest file: a first line with the version and checksum, followed by ``body``.
+
+    ``body`` is the manifest's JSON without its opening brace, which is part of the first line.
+    """
+    return b'{"weft_checkpoint": %d, "crc32": "%08x",\n' % (version, zlib.crc32(body, version)) + body
