@@ -36,6 +36,16 @@ test-ci: install
 test-full: install
 	$(PYTEST) --tier full $(if $(SLICE),--splits 10 --group $(SLICE)) $(TESTS)
 
+# Flower needs older versions of some packages, so it has its own environment.
+.venv-flower/.installed: pyproject.toml constraints-flower.txt
+	test -x .venv-flower/bin/python || $(PYTHON) -m venv .venv-flower
+	.venv-flower/bin/python -m pip install -c constraints-flower.txt -e ".[test,flower]"
+	touch $@
+
+.PHONY: test-flower
+test-flower: .venv-flower/.installed
+	.venv-flower/bin/pytest --tier unit,soak $(or $(TESTS),tests/cli tests/test_flower.py)
+
 soak: install
 	$(PYTEST) --tier soak $(TESTS)
 
@@ -55,5 +65,5 @@ bench: install
 
 # runs/ belongs to the user and is kept.
 clean:
-	rm -rf .venv build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .venv-flower build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,6 +1,6 @@
 """Federated simulation benchmark against Flower and pfl-research, with the same clients, model and rounds.
 
-    python bench/federated.py [--quick] [--rounds N] [--only speed job growth accuracy] [--save]
+    python bench/federated.py [--quick] [--rounds N] [--only speed job growth deployment accuracy] [--save]
 
 Parts:
     speed: Steady-state seconds per round, and validation accuracy. It uses 100 clients of digits (Dirichlet 0.3), one
@@ -10,17 +10,23 @@ Parts:
     job: Wall time and peak memory (PSS of all processes) for 200 rounds of the MLP with 10 clients per round. --quick
         runs 10 rounds.
     growth: Additional memory for 10,000 clients compared with 100, at 100 clients per round.
+    deployment: Median seconds per round beyond training, for `digits-mlp` at three sites on loopback. It compares
+        `weft serve` (mutual TLS, a checkpoint per round) with a plain FedAvg app on Flower's SuperLink and SuperNodes
+        (no TLS). The time of one site's epoch in a plain loop is subtracted from both. It runs only on request.
     accuracy: Validation accuracy of each algorithm over --rounds seeds, on Synthetic(alpha, beta) with stragglers as in
         the FedProx paper, and on digits with two labels per client. It runs only on request.
 
 The last line is a JSON object with vs_flower_mlp10, vs_flower_mlp100, vs_flower_cnn10, vs_pfl_mlp10, vs_pfl_mlp100,
-vs_pfl_cnn10, job_vs_flower, mem_vs_flower and mem_growth_MB.
+vs_pfl_cnn10, job_vs_flower, mem_vs_flower and mem_growth_MB, or deployed_s and flower_deployed_s.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
+import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -28,7 +34,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -45,7 +52,8 @@ import weft
 from weft.config import RunFolder
 from weft.data.partition import parse
 from weft.events import read_events
-from weft.tasks.digits import read_digits, split
+from weft.machine.child_processes import die_with_parent
+from weft.tasks.digits import DigitsMLP, read_digits, split
 from weft.tasks.synthetic import Synthetic
 
 sys.path.append(str(PEERS))
@@ -64,6 +72,7 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     "FedAdam": {"server": weft.Server("adam", lr=0.03, momentum=0.9)},
 }
 TAKES_PARTS = ("FedProx", "FedNova")
+SITES, DEPLOYED_ROUNDS = 3, {"ours": 100, "flower": 4}
 PROGRAMS = {"flower": "federated_flower.py", "pfl": "federated_pfl.py"}
 
 
@@ -105,6 +114,17 @@ class Many(weft.Task):
         return TensorDataset(x, y), TensorDataset(x[:100], y[:100])
 
     loss, optimizer = Digits.loss, Digits.optimizer
+
+
+@dataclass
+class Third(DigitsMLP):
+    """The `digits-mlp` task with one site's part of the training set."""
+
+    site: int = 0
+
+    def data(self) -> tuple[Any, Any]:
+        train, test = super().data()
+        return TensorDataset(*train[self.site :: SITES]), test
 
 
 def write_digits(path: Path) -> None:
@@ -231,6 +251,85 @@ def growth(turns: int, quick: bool, digits: Path, say: Callable[[str], None]) ->
     return {"mem_growth_MB": round(more.median)}, {"growth": found}
 
 
+def served(folder: Path, rounds: int) -> list[float]:
+    """Return the seconds of each round under `weft serve`."""
+    command, task = [sys.executable, "-m", "weft"], f"{Path(__file__).absolute()}:Third"
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    (folder / "roster").mkdir()
+    run([*command, "key", "--name", "server", f"{folder}/server.key"])
+    with ExitStack() as stack:
+        for site in range(SITES):
+            run([*command, "key", "--name", f"site{site}", f"{folder}/{site}.key"])
+            (folder / f"{site}.key.pub").rename(folder / "roster" / f"site{site}.key.pub")
+            settings = {"server": address, "server_key": "server.key.pub", "key": f"{site}.key", "task": task}
+            lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
+            (file := folder / f"{site}.toml").write_text("\n".join([*lines, f"task_options.site = {site}"]))
+            tied = partial(die_with_parent, os.getpid())
+            process = subprocess.Popen([*command, "site", str(file)], stdout=subprocess.DEVNULL, preexec_fn=tied)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        where = ["--roster", f"{folder}/roster", "--key", f"{folder}/server.key", "--listen", address]
+        run(
+            [
+                *command,
+                "serve",
+                task,
+                *where,
+                "--quorum",
+                str(SITES),
+                "-o",
+                f"rounds={rounds}",
+                "--run-dir",
+                f"{folder}/run",
+            ]
+        )
+    ticks = [(e.time, e.values["last"]) for e in read_events(RunFolder(folder / "run").events) if e.kind == "ticks"]
+    return [(end - start) / (last - first) for (start, first), (end, last) in itertools.pairwise(ticks)]
+
+
+def deployed_by_flower(folder: Path, rounds: int) -> list[float]:
+    """Return the seconds of each round of a plain Flower app on a SuperLink."""
+    files = [f"{folder}/{site}.pt" for site in range(SITES)]
+    for site, file in enumerate(files):
+        torch.save([tensor.clone() for tensor in Third(site=site).data()[0].tensors], file)
+    launcher, result = PEERS.parents[1] / "examples" / "flower" / "run_locally.py", folder / "seconds.json"
+    options = ["--app", str(PEERS / "flower_app"), "--run-config", f'rounds={rounds} output="{result}"']
+    run([own_python("flower"), str(launcher), *options, *files], env={"OMP_NUM_THREADS": "1"})
+    return json.loads(result.read_text())
+
+
+def epoch_seconds() -> float:
+    """Return the median time of one site's epoch in a plain loop on one thread."""
+    torch.set_num_threads(1)
+    task, seconds = Third(), []
+    model, (x, y) = task.model(), task.data()[0].tensors
+    optimizer = task.optimizer(model.parameters())
+    for _ in range(21):
+        begun = time.perf_counter()
+        for rows in torch.randperm(len(x)).split(task.defaults.batch):
+            optimizer.zero_grad()
+            task.loss(model, (x[rows], y[rows])).backward()
+            optimizer.step()
+        seconds.append(time.perf_counter() - begun)
+    return statistics.median(seconds)
+
+
+def deployment(
+    turns: int, quick: bool, digits: Path, say: Callable[[str], None]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    training, found = epoch_seconds(), {"ours": list[float](), "flower": list[float]()}
+    for _ in range(turns):
+        for arm, measure in {"ours": served, "flower": deployed_by_flower}.items():
+            with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
+                found[arm] += measure(Path(folder), DEPLOYED_ROUNDS[arm] // (2 if quick else 1))
+    own, flower = (Sample([each - training for each in seconds]) for seconds in found.values())
+    say(f"one site's training: {training * 1e3:.1f} ms a round")
+    say(f"deployed round beyond training: {own.text(1, ' s', 3)}, flower {flower.text(1, ' s', 1)}")
+    figures = {"deployed_s": round(own.median, 3), "flower_deployed_s": round(flower.median, 1)}
+    return figures, {"training_s": training, "round_s": found}
+
+
 def learnt(level: float | None, part: float, algorithm: str, seed: int, rounds: int) -> float:
     """Return the validation accuracy on Synthetic(level, level), or on two-label digits clients if ``level`` is None.
 
@@ -269,7 +368,7 @@ def accuracy(
     return {}, {"accuracy": found}
 
 
-PARTS = {"speed": speed, "job": job, "growth": growth, "accuracy": accuracy}
+PARTS = {"speed": speed, "job": job, "growth": growth, "deployment": deployment, "accuracy": accuracy}
 USUAL = ["speed", "job", "growth"]
 
 

@@ -41,6 +41,8 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 #: Commands that this file leaves out: the set-up and this very suite (.ci/run), benchmarks, and joining from a second host (tests/laws/test_gossip_peers.py).
 ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
+#: Commands that need Flower's environment. tests/test_flower.py runs the example.
+ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
 #: Arguments that threads cannot run, or whose point is the link between processes.
 NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}

@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from weft.config import CHECKED_STEPS
+
+if TYPE_CHECKING:
+    UsageError = typer.TyperException
+else:  # older versions of Typer, which Flower requires, raise Click's exceptions and do not export their base class
+    UsageError = next(base for base in typer.BadParameter.__mro__ if base.__name__ == "ClickException")
 
 TaskArgument = Annotated[
     str,

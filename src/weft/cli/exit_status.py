@@ -10,6 +10,7 @@ import time
 
 import typer
 
+from weft.cli.arguments import UsageError
 from weft.cli.console import SIGPIPE_STATUS, PipedConsole, discard_output, print_json
 from weft.errors import ConfigError, RunFolderError, WeftError, remedy_for
 from weft.utils.safe_text import sanitize
@@ -27,7 +28,7 @@ def exit_status_of(app: typer.Typer) -> int:
         status = app(standalone_mode=False) or 0
         sys.stdout.flush()
         return int(status)
-    except typer.TyperException as error:  # a usage error
+    except UsageError as error:
         return _report_usage_error(error)
     except WeftError as error:
         if not error.already_reported:
@@ -54,7 +55,7 @@ def exit_status_of(app: typer.Typer) -> int:
         return told.code
 
 
-def _report_usage_error(error: typer.TyperException) -> int:
+def _report_usage_error(error: UsageError) -> int:
     """Print a usage error that names the invalid value, and return the exit status."""
     from weft.settings.options import as_remedy
 

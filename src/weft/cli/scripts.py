@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from weft.cli.arguments import PatternSettings, with_default_steps
+from weft.cli.arguments import PatternSettings, UsageError, with_default_steps
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
@@ -19,7 +19,7 @@ class LaunchCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
             return super().parse_args(ctx, self._with_default_steps(args))
-        except typer.TyperException as error:
+        except UsageError as error:
             flag = getattr(error, "option_name", "")
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
                 raise Incompatible(
