@@ -44,7 +44,7 @@ test-full: install
 
 .PHONY: test-flower
 test-flower: .venv-flower/.installed
-	.venv-flower/bin/pytest --tier unit,soak $(or $(TESTS),tests/cli tests/test_flower.py)
+	.venv-flower/bin/pytest --tier unit,smoke,full,soak $(or $(TESTS),tests/cli tests/test_flower.py)
 
 soak: install
 	$(PYTEST) --tier soak $(TESTS)

@@ -63,7 +63,7 @@ def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
             ("run digits --steps 1e3", ["--steps '1e3'", "valid integer", "weft run --help"]),
             ("run digits --steps=1e3", ["--steps '1e3'"]),
             ("run digits -w two", ["--workers 'two'", "valid integer"]),
-            ("run digits --deadline 5s", ["--deadline '5s'", "valid number"]),
+            ("run digits --deadline 5s", ["--deadline '5s'", "not a valid"]),
             ("run digits --cluster inprocess --threads 1000000", ["threads=1000000", "at most"]),
             ("ckpt lst", ["'lst'", "'list'", "weft ckpt --help"]),
             ("ckpt list", ["'run_dir'", "weft ckpt list --help"]),
@@ -83,7 +83,7 @@ def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) ->
     assert err.startswith("error: ")
     assert err.count("\n") == 1
     for word in words:
-        assert word in err
+        assert word.lower() in err.lower()  # older versions of Typer print the names of arguments in capitals
 
 
 @pytest.mark.parametrize(

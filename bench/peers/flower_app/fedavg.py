@@ -13,7 +13,8 @@ from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
 SITES, BATCH = 3, 64
-client, server = ClientApp(), ServerApp()
+client = ClientApp()
+server = ServerApp()
 
 
 def make_model() -> nn.Module:
