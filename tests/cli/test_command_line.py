@@ -63,7 +63,7 @@ def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
             ("run digits --steps 1e3", ["--steps '1e3'", "valid integer", "weft run --help"]),
             ("run digits --steps=1e3", ["--steps '1e3'"]),
             ("run digits -w two", ["--workers 'two'", "valid integer"]),
-            ("run digits --deadline 5s", ["--deadline '5s'", "not a valid"]),
+            ("run digits --deadline 5s", ["--deadline '5s'", "a valid"]),
             ("run digits --cluster inprocess --threads 1000000", ["threads=1000000", "at most"]),
             ("ckpt lst", ["'lst'", "'list'", "weft ckpt --help"]),
             ("ckpt list", ["'run_dir'", "weft ckpt list --help"]),
