@@ -38,7 +38,6 @@ class LocalGrid:
     def get_node_ids(self):
         return list(self.files)
 
-    @torch.enable_grad()  # as in a process of its own
     def send_and_receive(self, messages, timeout):
         replies = []
         for message in messages:

@@ -73,6 +73,7 @@ class Site:
     def close(self) -> None:
         self.state.close()
 
+    @torch.enable_grad()
     def answer(self, request: Request) -> bytes:
         """Return the encoded answer to a request. Errors become a refusal, whose text contains none of the data."""
         try:
@@ -104,6 +105,7 @@ class Site:
             raise Refused(f"The server sent {error.message}.") from error
         return self._continue_securely(request)  # type: ignore[arg-type]
 
+    @torch.enable_grad()
     def accept(self, offer: Offer) -> Ready:
         """Prepare for the offered run. Raise Refused if it breaks the site's rules or is for another task or model."""
         self._run, self._round, self._secure = offer.run, None, None

@@ -17,13 +17,14 @@ from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
 from weft.patterns.federated.client.dp_sgd import with_dp_sgd
-from weft.patterns.federated.client.local_training import LocalTraining, Request
+from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.upload import Upload
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import example_rate
+from weft.patterns.federated.rounds import Request
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_map_style

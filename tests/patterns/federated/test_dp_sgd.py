@@ -17,10 +17,10 @@ from torch import nn
 from weft import Privacy
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, fastest_method
 from weft.patterns.federated.client.dp_sgd import PrivateTraining
-from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client.upload import Upload
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
+from weft.patterns.federated.rounds import Request
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream

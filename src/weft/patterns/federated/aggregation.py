@@ -12,11 +12,11 @@ from torch import Tensor
 from weft.aggregate.combine import Combine
 from weft.errors import TaskError
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
+from weft.patterns.federated.rounds import Request
 from weft.patterns.federated.server_optimizer import effective_steps
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.running_buffers import fill_lowest

@@ -10,10 +10,9 @@ from typing import Any
 import numpy as np
 
 from weft.patterns.context import Context
-from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import client_traffic, iter_rounds, steps_in
+from weft.patterns.federated.rounds import Request, client_traffic, iter_rounds, steps_in
 from weft.privacy.noise import RandomStream
 
 

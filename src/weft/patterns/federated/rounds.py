@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -22,6 +22,15 @@ if TYPE_CHECKING:
 
 SECURE_BYTES_PER_PEER = 140
 ROUNDS_PER_RNG = 64  # rounds per random generator, because creating one takes as long as sampling a round
+
+
+class Request(NamedTuple):
+    """What the server asks of a client in one round. The client has already received the global model."""
+
+    round: int  # zero-based
+    steps: int
+    options: Sequence[Mapping[str, Any]]  # the hyperparameters of each parameter group, as the schedule sets them
+    pull: float = 0.0  # the strength of the proximal term, which penalizes the distance to the global model (FedProx)
 
 
 def draw_clients(options: FederatedOptions, seed: int, number: int, clients: int) -> list[int]:

@@ -8,9 +8,10 @@ import torch
 
 from weft.data.partition import Indices
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client.local_training import LocalResult, LocalTraining, Request
+from weft.patterns.federated.client.local_training import LocalResult, LocalTraining
 from weft.patterns.federated.client.upload import Upload
 from weft.patterns.federated.client_updates import ClientUpdates
+from weft.patterns.federated.rounds import Request
 
 
 class Client(NamedTuple):

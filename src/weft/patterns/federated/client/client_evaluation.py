@@ -14,9 +14,10 @@ from weft.data.partition import Indices
 from weft.data.seeding import keyed
 from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
-from weft.patterns.federated.client.local_training import LocalTraining, Request
+from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.rounds import Request
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica

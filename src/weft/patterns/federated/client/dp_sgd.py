@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 from weft.data.partition import Indices
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, Method
-from weft.patterns.federated.client.local_training import LocalResult, LocalTraining, Request
+from weft.patterns.federated.client.local_training import LocalResult, LocalTraining
+from weft.patterns.federated.rounds import Request
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream

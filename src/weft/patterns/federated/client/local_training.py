@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
@@ -15,6 +15,7 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
+from weft.patterns.federated.rounds import Request
 from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
@@ -22,15 +23,6 @@ from weft.patterns.training.rng_state import seed_everything
 from weft.task import Parameters, Task, count_examples
 
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
-
-
-class Request(NamedTuple):
-    """What the server asks of a client in one round. The client has already received the global model."""
-
-    round: int  # zero-based
-    steps: int
-    options: Sequence[Mapping[str, Any]]  # the hyperparameters of each parameter group, as the schedule sets them
-    pull: float = 0.0  # the strength of the proximal term, which penalizes the distance to the global model (FedProx)
 
 
 class LocalResult(NamedTuple):

@@ -9,11 +9,11 @@ from torch import Tensor, nn
 
 from weft.errors import Incompatible
 from weft.patterns.federated.client.client import Client
-from weft.patterns.federated.client.local_training import Request
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.rounds import Request
 from weft.patterns.training.replica import Replica
 
 NORMS = (
