@@ -72,7 +72,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     pattern: str
     pattern_options: dict[str, Any] = {}
     workers: int = 1
-    min_workers: int = 1  # with fewer workers, the run waits for others to join
+    min_workers: int = 1  # the run never continues with fewer workers
     max_workers: int = 0  # the limit on concurrent workers; 0 disables joining
     join_at: str = ""  # the HOST or HOST:PORT that listens for joining workers
     steps: int | None = None
@@ -88,12 +88,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     collective: str = "auto"  # the all-reduce algorithm of message transports
     threads: int = 1
     deadline_s: float = 60.0
-    save_every: int | None = None  # None: a tenth of the run, but at least 25 steps; 0: only at the end
+    save_every: int | None = None  # None: automatic (see driver/planning/saving.py); 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
+    checkpoint_copy: str = ""  # the absolute path of a folder for a second copy of the checkpoints
     keep_best: str = ""  # a validation metric
     stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
-    # None restarts killed processes whose role allows it, within the limits of failure_policy.RestartBudget.
+    # None restarts after a process is killed or frozen, as long as the run makes progress (see failure_policy.decide).
     restarts: int | None = None
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last

@@ -43,7 +43,7 @@ mixed        From each peer, when all peers average their models: at (the step),
 agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).
 log          The values that a script passed to run.log, by name.
 tracker      text. It is displayed but not stored.
-saved        path, seconds, bytes.
+saved        path, seconds, bytes. background is set if the launcher wrote it from a snapshot.
 resumed      path, step, and the pattern and world that saved the checkpoint.
 open         address, most, key. Up to ``most`` workers may join at the address, using the key file if there is one.
 joined       member, host. A worker joined the running job.
@@ -52,6 +52,8 @@ left         member, role, cause. Training continues without this process.
 back         A replacement for a killed server is up and needs copies of the state.
 failed       cause, traceback.
 restarted    attempt, from_step.
+recovered    seconds, from detecting a failure until the first step after the restart.
+resized      workers, before, reason, notes (on any state that is dropped). The run continues with another world size.
 warning      text.
 stopped      reason.
 finished     metrics, seconds.

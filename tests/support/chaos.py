@@ -23,6 +23,7 @@ from weft.comm.endpoint import Arrival, Event, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head, Kind
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
+from weft.driver.planning.saving import Saving
 from weft.driver.supervision.job import Job
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns import registry
@@ -33,6 +34,7 @@ from weft.patterns.parameter_server.work_queue import Share
 from weft.patterns.preflight.trial import preflight
 from weft.resilience.scoreboard import Scoreboard
 from weft.runtime import safe_points
+from weft.runtime.checkpointing import Saver
 
 MODULES = ("server_role", "serving.server", "coordination.coordinator", "coordination.election", "worker")
 DEADLINE_S = 20.0
@@ -422,8 +424,8 @@ def run(
             )
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
-            job = Job(save_every=save_every, config=config, run_dir="nowhere")
-            safe_points.drive(named, told, job, SoloLink(), Scoreboard())  # type: ignore[arg-type]
+            job = Job(saving=Saving(save_every), config=config, run_dir="nowhere")
+            safe_points.drive(named, Saver(job, told), SoloLink(), Scoreboard())
 
         return live
 

@@ -192,6 +192,13 @@ class ProcessSnapshot:
 
 
 @dataclass(frozen=True)
+class Frozen:
+    """A notice that a process has stayed suspended, for example by SIGSTOP, while its parent kept running."""
+
+    member: int
+
+
+@dataclass(frozen=True)
 class StopRequested:
     """A notice that another process of the run received a stop signal."""
 
@@ -205,7 +212,7 @@ class ListenAddresses:
     addresses: dict[int, tuple[str, int]]
 
 
-SessionEvent = Message | Output | Exited | ProcessSnapshot | StopRequested | ListenAddresses
+SessionEvent = Message | Output | Exited | Frozen | ProcessSnapshot | StopRequested | ListenAddresses
 
 
 class Session(ABC):
@@ -272,8 +279,10 @@ class Session(ABC):
         """
 
     @abstractmethod
-    def kill(self) -> None:
-        """Kill every process. Their ``Exited`` events are still delivered."""
+    def kill(self, member: int | None = None) -> None:
+        """Kill every process, or only a ``member`` that was reported as ``Frozen``. Their ``Exited`` events are still
+        delivered.
+        """
 
     @abstractmethod
     def poll(self, timeout_s: float) -> list[SessionEvent]:

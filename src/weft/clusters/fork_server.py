@@ -48,6 +48,7 @@ STOP = signal.SIGUSR1
 ASK = signal.SIGUSR2  # makes a process dump its stack, even inside a call that never returns
 ASK_S = 0.5  # timeout for stack dumps
 QUIET_S = 0.05  # a stack dump counts as complete after this long without new output
+FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
@@ -264,6 +265,7 @@ class ForkServer:
         self.board, self.kept = CallBoard([]), RespawnState([])
         self.pids: dict[int, int] = {}  # processes of the latest start, including those that have exited
         self.preload: list[str] = []
+        self.suspended: dict[int, float] = {}  # the seconds for which each child has been stopped, by PID
         self.selector = selectors.DefaultSelector()
         self.wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -275,7 +277,17 @@ class ForkServer:
 
     def serve(self) -> None:
         while True:
-            self.serve_once(None)
+            begun = time.monotonic()
+            self.serve_once(FROZEN_POLL_S if self.suspended else None)
+            # Count at most one interval, in case the whole job was suspended, including this process.
+            self._watch_suspended(min(FROZEN_POLL_S, time.monotonic() - begun))
+
+    def _watch_suspended(self, elapsed_s: float) -> None:
+        for pid in list(self.suspended):
+            self.suspended[pid] += elapsed_s
+            if self.suspended[pid] >= FROZEN_S:
+                del self.suspended[pid]
+                self.launcher.send({"event": "frozen", "member": self.children[pid].member})
 
     def serve_once(self, timeout_s: float | None) -> None:
         """Wait up to ``timeout_s`` for events, and handle them.
@@ -317,8 +329,9 @@ class ForkServer:
                 self.standings = msgspec.convert(command["standings"], list[NetworkNamespace])
             elif command["do"] == "signal":
                 for child in self.children.values():
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(child.pid, command["signal"])
+                    if command.get("member") in (None, child.member):
+                        with contextlib.suppress(ProcessLookupError):
+                            os.kill(child.pid, command["signal"])
             elif command["do"] == "ask":
                 self._ask()
             elif command["do"] == "rest":
@@ -460,12 +473,15 @@ class ForkServer:
             os.read(self.wake_read, 4096)
         while self.children:
             try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED)
             except ChildProcessError:
                 return
             if pid == 0:
                 return
-            if pid in self.children:
+            self.suspended.pop(pid, None)
+            if pid in self.children and os.WIFSTOPPED(status):
+                self.suspended[pid] = 0.0
+            elif pid in self.children and not os.WIFCONTINUED(status):
                 self._reap(self.children.pop(pid), status)
 
     def _reap(self, child: Child, status: int) -> None:

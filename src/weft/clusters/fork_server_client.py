@@ -17,6 +17,7 @@ import psutil
 
 from weft.clusters.base import (
     Exited,
+    Frozen,
     LinkSpec,
     ListenAddresses,
     MemberSpec,
@@ -106,8 +107,8 @@ class ProcessSession(Session):
     def ask(self) -> None:
         self._send({"do": "ask"})
 
-    def kill(self) -> None:
-        self._send({"do": "signal", "signal": int(signal.SIGKILL)})
+    def kill(self, member: int | None = None) -> None:
+        self._send({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         if not self._pipe.ready(timeout_s):
@@ -212,6 +213,8 @@ def translate(message: dict[str, Any]) -> SessionEvent:
         return Message(message["member"], message["data"])
     if kind == "output":
         return Output(message["member"], message["text"])
+    if kind == "frozen":
+        return Frozen(message["member"])
     if kind == "asked":
         return msgspec.convert({"member": message["member"]} | message["data"], ProcessSnapshot)
     if kind == "listens":

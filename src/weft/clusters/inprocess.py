@@ -238,7 +238,7 @@ class InProcessSession(Session):
             state = "" if thread.is_alive() else "X"
             self.events.put(ProcessSnapshot(member, os.getpid(), state, "".join(lines), call, began_s, ended_s))
 
-    def kill(self) -> None:
+    def kill(self, member: int | None = None) -> None:
         """Make every thread's communication fail, because threads cannot be killed.
 
         A thread that has not exited after GIVE_UP_S is abandoned.

@@ -381,9 +381,9 @@ class Leader(TorchrunSession):
         super().ask()
         self._send_to_followers({"do": "ask"})
 
-    def kill(self) -> None:
-        super().kill()
-        self._send_to_followers({"do": "signal", "signal": int(signal.SIGKILL)})
+    def kill(self, member: int | None = None) -> None:
+        super().kill(member)
+        self._send_to_followers({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         events: list[SessionEvent] = []

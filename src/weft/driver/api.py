@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from weft.clusters.base import Cluster, Session
 from weft.codecs.selection import Probe
@@ -52,9 +52,10 @@ def run(
     collective: str = "auto",
     threads: int = 1,
     deadline_s: float = 60.0,
-    save_every: int | None = None,
+    save_every: int | Literal["auto"] | None = None,
     eval_every: int = 0,
     keep: int = 3,
+    checkpoint_copy: str | Path = "",
     keep_best: str = "",
     stop_early: str = "",
     restarts: int | None = None,
@@ -100,14 +101,15 @@ def run(
         collective: The all-reduce algorithm over TCP: "direct", "tree", "ring", "halving" or "auto".
         threads: Compute threads per worker.
         deadline_s: The timeout for every wait of one process on another.
-        save_every: Steps between checkpoints. None means about a tenth of the run, and 0 saves only at the end.
+        save_every: Steps between checkpoints. None or "auto" adapts to the cost of saving, and 0 saves only at the end.
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
         keep: The number of checkpoints to keep.
+        checkpoint_copy: A folder for a verified second copy of the checkpoints, from which the run can be resumed.
         keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
-        restarts: The maximum number of restarts from the latest checkpoint. None allows a few, but only after a
-            parameter server was killed. 0 disables all restarts, including those of servers.
-        min_workers: With ``max_workers``, wait while there are fewer workers than this.
+        restarts: The maximum number of restarts after any failure. None restarts only after a process was killed or
+            frozen, for as long as the run makes progress. 0 disables all restarts, including those of servers.
+        min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
         join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
         key: A key file from ``weft key`` that joining workers must have.
@@ -172,9 +174,10 @@ def resume(
     collective: str | None = None,
     threads: int | None = None,
     deadline_s: float | None = None,
-    save_every: int | None = None,
+    save_every: int | Literal["auto"] | None = None,
     eval_every: int | None = None,
     keep: int | None = None,
+    checkpoint_copy: str | Path | None = None,
     keep_best: str | None = None,
     stop_early: str | None = None,
     restarts: int | None = None,

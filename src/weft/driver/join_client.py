@@ -21,7 +21,7 @@ from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.request import make_task_ref
 from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
-from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice
+from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Seat
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.temporary_workers import failure_of
 from weft.driver.validation import join_address
@@ -180,6 +180,8 @@ class JoinAttempt:
                 raise ConfigError(f"Cannot join the run at {self.address}: {answer.why}")
             if isinstance(answer, Admission):
                 return self.stay(pipe, answer, signpost)
+            if isinstance(answer, Seat):
+                return self.hold(pipe, answer, signpost)
         if redirected:
             raise CommError(
                 f"The request to join was redirected to {self.address}, but that address belongs to another peer "
@@ -203,7 +205,7 @@ class JoinAttempt:
                 "workers, and prints its address, only if it is started with: weft run ... --max-workers N"
             ) from error
 
-    def ask(self, pipe: Pipe) -> Admission | Refusal | Redirect:
+    def ask(self, pipe: Pipe) -> Admission | Seat | Refusal | Redirect:
         name = "" if self.task is None else type(self.task).__name__
         try:
             pipe.send(msgspec.to_builtins(Hello(__version__, platform.node(), name)))
@@ -212,6 +214,8 @@ class JoinAttempt:
                 for said in pipe.read():
                     if "refused" in said:
                         return msgspec.convert(said["refused"], Refusal)
+                    if "seat" in said:
+                        return msgspec.convert(said["seat"], Seat)
                     if "redirect" in said:
                         return msgspec.convert(said["redirect"], Redirect)
                     return msgspec.convert(said["place"], Admission, strict=False)
@@ -223,6 +227,20 @@ class JoinAttempt:
                 "server is not a Weft run."
             ) from error
         raise CommError(f"The server at {self.address} did not respond within {CONNECT_S:g} s.")
+
+    def hold(self, pipe: Pipe, seat: Seat, signpost: JoinRedirector) -> Stay:
+        """Stay connected while the launcher of a synchronous run starts and supervises the additional worker."""
+        if self.threads is not None or signpost.at is not None:
+            raise Incompatible(
+                "This run starts the new worker itself, with its own settings. Remove --threads and --join-at."
+            )
+        self.say(f"Joined {seat.name} as worker {seat.member}. The run's launcher starts it. Press Ctrl-C to leave.")
+        while self.over is None and not self.interrupts.count:
+            pipe.ready(RETRY_S)
+            self.hear(pipe)
+        if self.over is not None and self.over.failed:
+            raise CommError(f"The run has failed or is no longer reachable: {self.over.why}")
+        return Stay(seat.member, seat.name, ended=self.over is not None)
 
     def stay(self, pipe: Pipe, place: Admission, signpost: JoinRedirector) -> Stay | None:
         config = self.own(place.job.config)

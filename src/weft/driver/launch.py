@@ -28,6 +28,7 @@ from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import command_of, find_run_folder
 from weft.driver.supervision.results import RunResult
+from weft.driver.supervision.run_copy import check_copy
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
@@ -208,7 +209,9 @@ def train(
     If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan.
     """
     with exported(config, folder, observer) as observers:
-        found = find_checkpoint(session, folder, observers) if resumes else None
+        if config.checkpoint_copy:
+            check_copy(config, folder, resumes)
+        found = find_checkpoint(session, folder, config, observers) if resumes else None
         prepared = prepare(config, session, observers, folder, found, notes)
         if prepared.config.check_equivalence and not resumes:
             prepared = dataclasses.replace(
@@ -217,7 +220,7 @@ def train(
         saved = registry.build(folder.config().pattern, folder.config().pattern_options) if resumes else None
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
-        folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples))
+        folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))
         folder.write_config(prepared.config)
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes:

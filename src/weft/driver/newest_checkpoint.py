@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from weft.clusters.base import Session
-from weft.config import Config, RunFolder
+from weft.config import CHECKPOINTS, Config, RunFolder
 from weft.driver.temporary_workers import call
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
@@ -34,17 +35,27 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     sampler: dict[str, Any] | None = None
 
 
-def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> NewestCheckpoint | None:
-    """Return the latest intact checkpoint, or None if none was saved. Damaged ones are skipped with a warning."""
-    payload = {"run_dir": str(folder.path)}
+def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> NewestCheckpoint:
+    """Summarize a checkpoint or snapshot of the current run, whose model needs no check."""
+    saved = {key: meta.get(key) for key in ("pattern", "pattern_options", "sampler")}
+    return msgspec.convert({"path": path, "step": step, "world": world, "model": {}, **saved}, NewestCheckpoint)
+
+
+def checkpoint_roots(folder: RunFolder, config: Config) -> list[Path]:
+    return [folder.checkpoints, *([Path(config.checkpoint_copy) / CHECKPOINTS] if config.checkpoint_copy else [])]
+
+
+def skipped_warning(reason: str) -> str:
+    return f"Skipped a checkpoint that cannot be loaded: {reason}"
+
+
+def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
+    """Return the latest intact checkpoint in the run or its copy, or None. Damaged ones are skipped with a warning."""
+    payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)]}
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")
     skipped = reply.pop("skipped")
     for reason in skipped:
-        observer.on_event(
-            Event(
-                kind="warning", role="driver", values={"text": f"Skipped a checkpoint that cannot be loaded: {reason}"}
-            )
-        )
+        observer.on_event(Event(kind="warning", role="driver", values={"text": skipped_warning(reason)}))
     if "path" in reply:
         return msgspec.convert(reply, NewestCheckpoint, strict=False)
     if skipped:

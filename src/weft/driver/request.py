@@ -47,6 +47,7 @@ def make_config(
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
+    settings |= saving_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster)
     config = Config(
@@ -62,6 +63,18 @@ def make_config(
     validation.check(config)
     check_trackers(config)
     return config
+
+
+def saving_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of ``save_every`` and ``checkpoint_copy`` that are in ``settings``, as ``Config`` stores them."""
+    result: dict[str, Any] = {}
+    if isinstance(every := settings.get("save_every"), str):
+        if every != AUTO and not every.removeprefix("-").isdecimal():
+            raise ConfigError(f"--save-every {every!r} is invalid. Use a number of steps, or auto.")
+        result["save_every"] = None if every == AUTO else int(every)
+    if copy := settings.get("checkpoint_copy"):
+        result["checkpoint_copy"] = str(Path(copy).expanduser().absolute())
+    return result
 
 
 def with_elastic_defaults(config: Config) -> Config:

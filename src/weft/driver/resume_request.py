@@ -12,7 +12,7 @@ from weft.clusters import pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver import validation
-from weft.driver.request import make_task_ref, name_pattern, with_elastic_defaults
+from weft.driver.request import make_task_ref, name_pattern, saving_settings, with_elastic_defaults
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -46,7 +46,7 @@ def resumed_config(
     ``settings`` holds the config fields that the user has changed.
     """
     config, notes = with_pattern(config, pattern, pattern_options)
-    changed = {**settings, **tracking(config, settings)}
+    changed = {**settings, **tracking(config, settings), **saving_settings(settings)}
     if (
         config.balance == "auto"
         and not registry.PATTERNS[config.pattern].capabilities.supports_balancing

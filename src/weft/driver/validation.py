@@ -20,6 +20,7 @@ DTYPES = ("auto", "float32", "float64")
 DEVICES = ("auto", "cpu", "cuda")
 LINKS = ("auto", "shm", "tcp", "gloo", "nccl", "inproc", "hierarchical")
 BALANCES = ("none", "auto")
+LOOPBACK = ("127.0.0.1", "::1", "localhost")
 MAX_PROCESSES = 4096
 MANY_THREADS = 16  # threads per worker allowed on any machine, so that a run can resume on a smaller one
 MIN_DEADLINE_S = 0.01  # with a shorter timeout, any computation would make a worker late
@@ -74,6 +75,11 @@ def check(config: Config) -> None:
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
+    if config.checkpoint_copy and getattr(pattern, "privacy", None):
+        raise Incompatible(
+            "--checkpoint-copy is not supported under differential privacy, because a run resumed from the copy would "
+            "not know how much of the budget has been spent since. Remove the option."
+        )
     if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):
         asked = f"steps={config.steps}" if config.steps is not None else f"epochs={config.epochs}"
         raise ConfigError(
@@ -147,18 +153,21 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
 
 def _check_elastic(config: Config) -> None:
     """Validate the settings that let workers join a run."""
+    is_elastic = registry.PATTERNS[config.pattern].capabilities.is_elastic
     if not config.max_workers:
-        for name, value in (("min-workers", config.min_workers > 1), ("join-at", config.join_at), ("key", config.key)):
+        can_shrink = not is_elastic and config.cluster == "local" and config.min_workers <= config.workers
+        has_minimum = config.min_workers > 1 and not can_shrink
+        for name, value in (("min-workers", has_minimum), ("join-at", config.join_at), ("key", config.key)):
             if value:
                 raise Incompatible(
                     f"--{name} applies only to a run that workers can join. Add --max-workers N, or remove the option."
                 )
         return
-    if not registry.PATTERNS[config.pattern].capabilities.is_elastic:
+    if not is_elastic and (config.insecure or join_address(config.join_at)[0] not in LOOPBACK):
         can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.is_elastic)
         raise Incompatible(
-            f"max-workers={config.max_workers} is not supported, because workers cannot join a run with pattern "
-            f"{config.pattern!r}. Use --pattern {can}, or remove the option."
+            f"With pattern {config.pattern!r}, workers can join only on the run's own host. Remove --join-at and "
+            f"--insecure, or use --pattern {can}."
         )
     if config.cluster != "local":
         raise Incompatible(

@@ -212,6 +212,9 @@ class Workload(Aspect[P_co]):
 class Recovery(Aspect[P_co]):
     """Describes when a pattern can checkpoint, what extra state it saves, and which faults it tolerates."""
 
+    #: Whether its processes can agree on a snapshot (``SafePoint.snapshot``). Otherwise it saves at fixed steps.
+    takes_snapshots = False
+
     def sync_period(self, facts: Facts, config: Config) -> int:
         """Return how often the workers synchronize, in steps.
 

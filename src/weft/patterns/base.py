@@ -49,7 +49,7 @@ class Group:
 class Role:
     """A kind of process that a pattern starts, such as a worker or a server.
 
-    By default, the death of one process ends or restarts the whole run.
+    By default, the death of one process restarts the whole run.
 
     Attributes:
         entry: The "module:function" path of a generator function that takes a Context and yields SafePoints.
@@ -76,7 +76,7 @@ def describe_role_failure(role: Role) -> str:
     """Describe what happens to the run when a process of this role dies."""
     if role.tolerated and (role.count > 1 or role.auto_restart):
         return "the others continue"
-    return f"all restart from the last checkpoint{'' if role.auto_restart else ', if --restarts allows it'}"
+    return "all restart from the last snapshot or checkpoint"
 
 
 def enumerate_processes(roles: Iterable[Role]) -> list[tuple[int, Role]]:

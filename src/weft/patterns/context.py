@@ -62,6 +62,7 @@ class Context:
     groups: Mapping[str, Link] = field(default_factory=dict)  # links of this process's subgroups, by name
     run_dir: str = ""
     save_every: int = 0  # 0 saves only at the end
+    snapshot_due: Callable[[], bool] = lambda: False  # whether this process asks for an adaptive save
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
@@ -155,4 +156,5 @@ class SafePoint:
     is_follower: bool = False
     leads: bool | None = None
     link: Link | None = None
+    snapshot: bool = False  # all processes agreed to take an adaptive save
     why_ended: str = ""  # why the role ended before the last step, if it did

@@ -36,6 +36,7 @@ GLYPHS = {
     "resumed": "▶",
     "stopped": "■",
     "view": "⇄",
+    "resized": "⇄",
     "warning": "!",
     "finished": "✓",
     "saved": "▾",

@@ -54,6 +54,13 @@ def format_share(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
+def format_resize(values: Mapping[str, Any]) -> str:
+    """Describe the values of a "resized" event."""
+    return " ".join(
+        [f"resized from {values['before']} to {values['workers']} workers: {values['reason']}.", *values["notes"]]
+    )
+
+
 def format_view(values: Mapping[str, Any]) -> str:
     """Describe a "view" event, which reports the peers or servers that take part after a change in membership."""
     if "members" in values:

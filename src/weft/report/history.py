@@ -12,7 +12,14 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from weft.events import Event, losses_of
-from weft.report.formatting import format_bytes, format_members, format_metric, format_seconds, format_view
+from weft.report.formatting import (
+    format_bytes,
+    format_members,
+    format_metric,
+    format_resize,
+    format_seconds,
+    format_view,
+)
 from weft.report.summary import SHARES, number
 
 Who = tuple[str, int]  # role, member
@@ -219,6 +226,10 @@ def describe(event: Event) -> str | None:
             return f"attempt {values['attempt']}, from step {values['from_step']}: {values.get('reason', '')}".rstrip(
                 ": "
             )
+        case "recovered":
+            return f"{format_seconds(values['seconds'])} after the failure"
+        case "resized":
+            return format_resize(values)
         case "open":
             return f"accepting up to {values['most']} workers at {values['address']}"
         case "joined":

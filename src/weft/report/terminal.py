@@ -30,6 +30,7 @@ from weft.report.formatting import (
     format_count,
     format_members,
     format_metric,
+    format_resize,
     format_seconds,
     format_share,
     format_view,
@@ -234,6 +235,10 @@ class LiveView:
                 n = values.get("lost_steps", 0)
                 lost = f"; {n} {'step is' if n == 1 else 'steps are'} lost" if n else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
+            case "recovered":
+                return Text(f"step {step}: recovered in {format_seconds(values['seconds'])}")
+            case "resized":
+                return Text(f"step {step}: {format_resize(values)}", "bold yellow")
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
                 return Text(f"up to {values['most']} workers can join with: {command}")

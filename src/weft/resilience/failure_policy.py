@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from weft import errors
 from weft.errors import CommError, WeftError
@@ -28,6 +29,7 @@ class Failure:
     message: str = ""
     traceback: str = ""
     blames: tuple[int, ...] = ()
+    is_frozen: bool = False  # it stayed suspended, so the launcher killed it
 
     @property
     def is_secondary(self) -> bool:
@@ -52,6 +54,8 @@ class Failure:
     def cause(self) -> str:
         if self.kind:
             return f"{self.kind}: {self.message or ('out of memory' * self.is_out_of_memory)}"
+        if self.is_frozen:
+            return "frozen (its process was suspended), so it was killed"
         if self.signal:
             hint = " (often: out of memory)" if self.signal_name == "SIGKILL" else ""
             return f"killed by {self.signal_name}{hint}"
@@ -146,18 +150,43 @@ def root_cause(
 
 @dataclass(frozen=True)
 class Decision:
-    """Whether to restart the run. ``reason`` is empty if there is nothing to report."""
+    """What to do after a failure. ``reason`` is empty if there is nothing to report."""
 
-    restart: bool
+    action: Literal["end", "restart", "shrink"]
     reason: str
 
 
-def decide(failure: Failure, may_restart: bool) -> Decision:
-    """Decide whether to restart the run. Errors that would recur, such as a bad config, never lead to a restart."""
-    kind = getattr(errors, failure.kind, None)
-    deterministic = isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
-    if deterministic:
-        return Decision(False, f"{failure.kind} would occur again")
-    if not may_restart:
-        return Decision(False, "")
-    return Decision(True, f"{failure.role} {failure.member}: {failure.cause}")
+SHRINK_AFTER = 3  # failures of one worker without progress, after which it counts as irreplaceable
+GIVE_UP_AFTER = 6  # failures without progress
+
+
+def decide(
+    failure: Failure,
+    *,
+    restarts: int | None,
+    restarted: int,
+    stalled: Sequence[int],
+    is_automatic: bool,
+    can_shrink: bool = False,
+    is_stopping: bool = False,
+) -> Decision:
+    """Decide how a run responds to the failure that ended an attempt.
+
+    Args:
+        restarts: The user's limit on restarts, or None to restart only after a process was killed or frozen.
+        restarted: The number of restarts so far.
+        stalled: The process at fault in each failure since the run last saved any progress, ending with this one.
+        is_automatic: Whether a killed process of this role leads to a restart by default.
+        can_shrink: Whether the run could continue with fewer workers.
+        is_stopping: Whether the user has asked the run to stop.
+    """
+    who, kind = f"{failure.role} {failure.member}", getattr(errors, failure.kind, None)
+    if isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError):
+        return Decision("end", f"{failure.kind} would occur again" if restarts else "")
+    if is_stopping or not (is_automatic and failure.signal if restarts is None else restarted < restarts):
+        return Decision("end", "")
+    if restarts is None and len(stalled) >= GIVE_UP_AFTER:
+        return Decision("end", f"the run failed {len(stalled)} times without making progress")
+    if restarts is None and can_shrink and stalled.count(failure.member) >= SHRINK_AFTER:
+        return Decision("shrink", f"{who} failed {stalled.count(failure.member)} times without making progress")
+    return Decision("restart", f"{who}: {failure.cause}")

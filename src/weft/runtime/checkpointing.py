@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 
 from weft import events
-from weft.comm.link import Link, all_gather_object
-from weft.config import CHECKPOINTS, COMMON_PART, Config, part_of
+from weft.comm.link import Link, SoloLink, all_gather_object
+from weft.config import CHECKPOINTS, COMMON_PART, part_of
 from weft.driver.supervision.job import AttemptStart, Job
 from weft.errors import CheckpointError
 from weft.patterns import registry
@@ -20,8 +22,15 @@ from weft.patterns.base import Pattern, dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume, SafePoint
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint.in_memory import EncodedParts, load_snapshot
+from weft.resilience.checkpoint.state import encode_meta
+from weft.resilience.checkpoint_copies import is_disk_error
+from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
+from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart, open_slots
 from weft.runtime.reporter import Reporter
+
+Parts = Mapping[str, checkpoint.State]
 
 
 def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
@@ -34,14 +43,16 @@ def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
     return registry.build(meta["pattern"], meta["pattern_options"])
 
 
-def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
-    """Load this rank's state from a checkpoint of any pattern and world size."""
-    manifest = checkpoint.read_manifest(path)
+def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
+    """Load this rank's state from the job's snapshot or checkpoint, which may be of any pattern and world size."""
+    path, config = Path(job.resume_from), job.config
+    load = partial(load_snapshot, job.resume_from) if job.resume_from in job.slots else partial(checkpoint.load, path)
+    manifest = load(only=())
     saved = saving_pattern(path, manifest.meta)
     lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, config.workers)]
     own = pattern.recovery.writer_for(rank)
     alike = manifest.world == config.workers and not lost and saved.recovery.writer_for(rank) == own
-    found = checkpoint.load(path, only=(COMMON_PART, part_of(own)) if alike else None)
+    found = load(only=(COMMON_PART, part_of(own)) if alike else None)
     parts = cast(Any, found.parts)
     return Resume(found.step, found.world, drop_extra_state(parts, lost) if lost else parts, found.meta)
 
@@ -57,68 +68,164 @@ def joiner_resume(begun: AttemptStart) -> Resume | None:
     return Resume(begun.step, 0, {COMMON_PART: {}}, {"sampler": begun.sampler})
 
 
-def save(
-    point: SafePoint, reporter: Reporter, job: Job, link: Link, scores: Scores, also_kept: Best | None = None
-) -> None:
-    """Save a checkpoint. All processes call this together.
+class Saver:
+    """Saves checkpoints and snapshots. All processes call its methods together.
 
     The leader writes the common state. If other ranks have local state, each writes its own part.
     """
-    root, config, begun = Path(job.run_dir) / CHECKPOINTS, job.config, time.perf_counter()
-    parts = point.parts()
-    meta = {
-        **point.meta(),
-        "step": point.version,
-        "pattern": config.pattern,
-        "pattern_options": config.pattern_options,
-        "seed": config.seed,
-        "events": events.VERSION,
-    }
-    if scores.step:
-        meta[SCORES] = msgspec.to_builtins(scores)
-    world = config.workers if point.link is None else point.link.world if point.joint else 1
-    known: dict[str, Any] = {"step": point.version, "world": world, "meta": meta, "keep": config.keep}
-    known["spare"] = [best.step for best in (scores.best, also_kept) if best is not None]
-    try:
-        if point.joint:
-            saved = save_jointly(root, parts, link, known)
-        elif reporter.leads:
-            saved = checkpoint.save(root, parts, **known)
+
+    def __init__(self, job: Job, reporter: Reporter) -> None:
+        self.job, self.reporter = job, reporter
+        self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory) if job.saving.is_adaptive else None
+        self._has_warned = False  # about the disk, since it last worked
+
+    def is_snapshot_due(self) -> bool:
+        """Return True on the leader if it is time for an adaptive save. The exchange tells the other ranks."""
+        return self.timer is not None and self.reporter.leads and self.timer.is_due()
+
+    def save(
+        self, point: SafePoint, link: Link, scores: Scores, also_kept: Best | None = None, is_last: bool = False
+    ) -> bool:
+        """Write a checkpoint to disk. On the leader, return False if the disk failed.
+
+        Training then continues with a warning. If the checkpoint ``is_last`` in the run, it becomes a snapshot that the
+        launcher keeps trying to write. CheckpointError is raised if that is not possible either.
+        """
+        parts, known = point.parts(), self._describe(point, scores, also_kept)
+        error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
+        if error is None or not is_last:
+            return error is None
+        if not self._save_to_memory(point, link, parts, known, is_required=True):
+            raise error
+        return True
+
+    def snapshot(self, point: SafePoint, link: Link, scores: Scores) -> None:
+        """Take an adaptive save: a snapshot, or a checkpoint if there is no memory for one."""
+        assert self.timer is not None
+        begun, parts, known = time.perf_counter(), point.parts(), self._describe(point, scores)
+        if self.timer.in_memory:
+            is_saved = self._save_to_memory(point, link, parts, known)
         else:
-            return
-    except CheckpointError as error:
-        reporter.send("warning", text=str(error))
-        raise
-    if saved is not None:
-        reporter.send("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+            is_saved = self._save_to_disk(point, link, parts, known) is None
+        self.timer.record(time.perf_counter() - begun if is_saved else None)
+
+    def _describe(self, point: SafePoint, scores: Scores, also_kept: Best | None = None) -> dict[str, Any]:
+        config = self.job.config
+        meta = {
+            **point.meta(),
+            "step": point.version,
+            "pattern": config.pattern,
+            "pattern_options": config.pattern_options,
+            "seed": config.seed,
+            "events": events.VERSION,
+        }
+        if scores.step:
+            meta[SCORES] = msgspec.to_builtins(scores)
+        world = config.workers if point.link is None else point.link.world if point.joint else 1
+        spare = [best.step for best in (scores.best, also_kept) if best is not None]
+        return {"step": point.version, "world": world, "meta": meta, "spare": spare}
+
+    def _save_to_disk(
+        self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], share_outcome: bool = False
+    ) -> CheckpointError | None:
+        """Write a checkpoint, and return the error if the disk failed. Other errors are raised."""
+        root, begun = Path(self.job.run_dir) / CHECKPOINTS, time.perf_counter()
+        known = known | {"keep": self.job.config.keep}
+        try:
+            if point.joint:
+                saved = save_jointly(root, parts, link, known, share_outcome)
+            else:
+                saved = checkpoint.save(root, parts, **known) if self.reporter.leads else None
+        except CheckpointError as error:
+            if not is_disk_error(error):
+                self.reporter.send("warning", text=error.message)
+                raise
+            if self.reporter.leads and not self._has_warned:
+                self.reporter.send("warning", text=f"{error.message} Earlier checkpoints are intact.")
+            self._has_warned = True
+            return error
+        self._has_warned = False
+        if saved is not None:
+            self.reporter.send("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+        return None
+
+    def _save_to_memory(
+        self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], is_required: bool = False
+    ) -> bool:
+        """Write a snapshot to the older slot. Return False if the launcher is still reading that slot, or it failed."""
+        leads = self.reporter.leads
+        if not (point.joint or leads) or not self.job.saving.in_memory:
+            return False
+        link, encoded = link if point.joint else SoloLink(), EncodedParts(parts)
+        with contextlib.ExitStack() as stack:
+            path, sequence, problem = "", 0, ""
+            try:
+                if leads:
+                    older, newer = stack.enter_context(open_slots(self.job.slots))
+                    if older.lock(exclusive=True, timeout_s=self.job.config.deadline_s / 2 * is_required):
+                        older.clear()
+                        path, sequence = older.path, newer.sequence + 1
+            except OSError as error:
+                problem = str(error.strerror)
+            offers = all_gather_object(link, [path, encoded.nbytes])
+            written: list[SnapshotPart] = []
+            try:
+                if path := offers[0][0]:
+                    slot = stack.enter_context(contextlib.closing(Slot(path)))
+                    written = encoded.write(slot, DATA_OFFSET + sum(nbytes for _, nbytes in offers[: link.rank]))
+            except OSError as error:
+                problem = str(error.strerror)
+            replies = all_gather_object(link, [problem, written]) if point.joint else [[problem, written]]
+            if problem := next((str(text) for text, _ in replies if text), ""):
+                self._stop_using_memory(problem)
+            elif leads and path:
+                everything = msgspec.convert(
+                    [part for _, own in replies for part in own], list[SnapshotPart], from_attributes=True
+                )
+                described = known | {"meta": encode_meta(known["meta"]), "is_required": is_required}
+                slot.commit(Snapshot(parts=everything, **described), sequence)
+            return bool(path) and not problem
+
+    def _stop_using_memory(self, why: str) -> None:
+        if self.timer is not None:
+            self.timer = SaveTimer(self.job.saving.nbytes, in_memory=False)
+        if self.reporter.leads:
+            self.reporter.send("warning", text=f"Cannot keep a snapshot in memory: {why}. Saving to disk instead.")
 
 
 def save_jointly(
-    root: Path, parts: Mapping[str, checkpoint.State], link: Link, known: dict[str, Any]
+    root: Path, parts: Parts, link: Link, known: dict[str, Any], share_outcome: bool = False
 ) -> checkpoint.Saved | None:
     """Save a checkpoint to which several ranks write. The ranks must share a file system.
 
     Rank 0 creates and commits the checkpoint and returns the result, while the other ranks return None. If a write
-    fails, every rank raises a CheckpointError that names the failed rank.
+    fails, every rank raises a CheckpointError that names the failed rank. Only with ``share_outcome`` do the other
+    ranks also learn of a failed commit.
     """
-    staging = ""
-    if link.rank == 0:
-        staging = str(checkpoint.begin(root, known["step"]))
-    staging = all_gather_object(link, staging)[0]
-    reply: dict[str, Any] = {"parts": [], "error": ""}
+
+    def together(work: Callable[[], Any]) -> list[Any]:
+        try:
+            reply = [work(), "", True]
+        except CheckpointError as error:
+            reply = [None, f"Worker {link.rank}: {error.message}", is_disk_error(error)]
+        results, errors, by_disk = zip(*all_gather_object(link, reply), strict=True)
+        if any(errors):
+            raise CheckpointError("; ".join(filter(None, errors))) from (OSError() if all(by_disk) else None)
+        return list(results)
+
+    staging = Path(together(lambda: str(checkpoint.begin(root, known["step"])) if link.rank == 0 else "")[0])
+    saved: list[checkpoint.Saved] = []
     try:
-        reply["parts"] = [msgspec.to_builtins(checkpoint.write_part(Path(staging), n, s)) for n, s in parts.items()]
-    except CheckpointError as error:
-        reply["error"] = f"Worker {link.rank}: {error.message}"
-    replies = all_gather_object(link, reply)
-    try:
-        if wrong := [r["error"] for r in replies if r["error"]]:
-            raise CheckpointError("; ".join(wrong))
-        if link.rank:
-            return None
-        written = [msgspec.convert(p, checkpoint.Part) for r in replies for p in r["parts"]]
-        return checkpoint.commit(Path(staging), written, **known)
+        replies = together(lambda: [checkpoint.write_part(staging, name, state) for name, state in parts.items()])
+
+        def commit() -> None:
+            if link.rank == 0:
+                written = msgspec.convert([part for own in replies for part in own], list[checkpoint.Part])
+                saved.append(checkpoint.commit(staging, written, **known))
+
+        together(commit) if share_outcome else commit()
     except BaseException:
         if link.rank == 0:
             shutil.rmtree(staging, ignore_errors=True)
         raise
+    return next(iter(saved), None)

@@ -34,7 +34,7 @@ from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.task_faults import inject_task_faults
-from weft.runtime.checkpointing import joiner_resume, load_checkpoint, saving_pattern
+from weft.runtime.checkpointing import Saver, joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
 from weft.serialization.bounded_json import decode_json
@@ -99,7 +99,11 @@ def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
 
 def find_checkpoint(seat: ProcessHandle) -> None:
     """Report the newest valid checkpoint, and why newer ones were skipped."""
-    found, skipped = checkpoint.newest_good(Path(seat.spec.payload["run_dir"]) / CHECKPOINTS)
+    found, skipped = None, []
+    for root in seat.spec.payload["roots"]:
+        other, problems = checkpoint.newest_good(Path(root))
+        skipped += problems
+        found = other if found is None or (other is not None and other.step > found.step) else found
     seat.send({"skipped": skipped})
     if found is not None:
         pattern = saving_pattern(found.path, found.meta)
@@ -123,9 +127,10 @@ def work(seat: ProcessHandle) -> None:
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
     reporter = Reporter(seat, Usage(device), config.workers, pattern.leader(config.workers))
+    saver = Saver(job, reporter)
     resume: Resume | None = None
     if job.resume_from:
-        resume = load_checkpoint(Path(job.resume_from), pattern, config, rank)
+        resume = load_checkpoint(job, pattern, rank)
         reporter.step = resume.step
     elif job.joins:
         resume = joiner_resume(job.joins)
@@ -180,7 +185,8 @@ def work(seat: ProcessHandle) -> None:
             link=world,
             groups=links,
             run_dir=job.run_dir,
-            save_every=job.save_every,
+            save_every=job.saving.every,
+            snapshot_due=saver.is_snapshot_due,
             pause_at=job.pause_at,
             emit=reporter.send,
             stop_requested=seat.stop_requested,
@@ -196,7 +202,7 @@ def work(seat: ProcessHandle) -> None:
                 remembered=seat.before,
             ),
         )
-        drive(resolve(role.entry)(context), reporter, job, world, context.scoreboard, spans)
+        drive(resolve(role.entry)(context), saver, world, context.scoreboard, spans)
 
 
 def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboard:

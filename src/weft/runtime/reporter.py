@@ -41,7 +41,7 @@ class Reporter:
         self.seat, self.usage, self.clock, self.step = seat, usage, clock, 0
         self.rank, self.world, self.leads = seat.spec.member, world, seat.spec.member == lead
         self._sent = self._sampled = clock()
-        self._joined = True
+        self._joined, self._begun = True, 0
         self._clear()
 
     def _clear(self) -> None:
@@ -53,7 +53,7 @@ class Reporter:
         self.seat.send({"event": msgspec.to_builtins(event)})
 
     def begin(self, step: int) -> None:
-        self.step = step
+        self.step = self._begun = step
         self._clear()
         self.send("started", pid=os.getpid())
         self.sample()
@@ -74,7 +74,7 @@ class Reporter:
             self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
         if r.memory is not None:
             self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
-        if self.clock() - self._sent >= TICK_S or self.step == 1:
+        if self.clock() - self._sent >= TICK_S or self.step == self._begun + 1:
             self.flush()
 
     def flush(self) -> None:

@@ -14,12 +14,12 @@ from weft.driver.supervision.job import Job
 from weft.errors import CommError
 from weft.patterns.context import LeadershipLost, SafePoint
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
-from weft.runtime.checkpointing import save
-from weft.runtime.reporter import Reporter
+from weft.runtime.checkpointing import Saver
 
 
-def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
+def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
     """Run a role's training loop by iterating ``points``, and evaluate, save or stop between updates as configured."""
+    reporter, job = saver.reporter, saver.job
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
     reported = handled = reporter.step  # the last step that was reported, and the last that was fully handled
@@ -36,9 +36,12 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboa
             reporter.add(point)
         try:
             if not board.counts(point.version):
-                save_and_evaluate(point, point.version > handled, reporter, job, link, board.scores, span)
-            elif evaluate_and_score(point, point.version > handled, reporter, job, link, board, span):
+                save_and_evaluate(point, point.version > handled, saver, link, board.scores, span)
+            elif evaluate_and_score(point, point.version > handled, saver, link, board, span):
                 return
+            if point.snapshot and not (point.ended or point.stop):
+                with span("save"):
+                    saver.snapshot(point, link, board.scores)
         except LeadershipLost:
             continue
         except CommError:
@@ -57,19 +60,18 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboa
 def save_and_evaluate(
     point: SafePoint,
     is_new: bool,
-    reporter: Reporter,
-    job: Job,
+    saver: Saver,
     link: Link,
     scores: Scores,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> None:
     """Save a checkpoint and evaluate, if either is due at this safe point."""
-    link = point.link or link
+    link, reporter, job = point.link or link, saver.reporter, saver.job
     eval_every = job.config.eval_every
     if is_new and is_save_due(point, job):
         reporter.flush()
         with span("save"):
-            save(point, reporter, job, link, scores)
+            saver.save(point, link, scores, is_last=point.ended or point.stop)
     if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
         reporter.flush()
         with span("evaluate"):
@@ -79,14 +81,13 @@ def save_and_evaluate(
 
 
 def is_save_due(point: SafePoint, job: Job) -> bool:
-    return point.ended or point.stop or bool(job.save_every and point.version % job.save_every == 0)
+    return point.ended or point.stop or bool(job.saving.every and point.version % job.saving.every == 0)
 
 
 def evaluate_and_score(
     point: SafePoint,
     is_new: bool,
-    reporter: Reporter,
-    job: Job,
+    saver: Saver,
     link: Link,
     board: Scoreboard,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
@@ -97,6 +98,7 @@ def evaluate_and_score(
     save, so that the checkpoint includes the new scores and scheduler state.
     """
     link, before, regroups = point.link or link, board.scores, point.link is not None
+    reporter, job = saver.reporter, saver.job
     reporter.flush()
     with span("evaluate"):
         own = board.after(point.version, point.evaluate())
@@ -110,12 +112,14 @@ def evaluate_and_score(
     is_unsaved = before.step < point.version or (is_new and not regroups)
     if is_unsaved and (is_best or why_end or is_save_due(point, job)):
         with span("save"):
-            save(point, reporter, job, link, scores, before.best if regroups else None)
+            is_last = point.ended or point.stop or bool(why_end)
+            if not saver.save(point, link, scores, before.best if regroups else None, is_last) and is_best:
+                scores, is_best = msgspec.structs.replace(scores, best=before.best), False  # it has no checkpoint
     if regroups:  # peers adopt the new scores only after they are reported and saved
         link.barrier()
     board.scores = scores
     if reporter.leads:
-        is_last = point.ended or why_end
+        is_last = point.ended or bool(why_end)
         if scores.best is not None and (is_best or is_last):
             reporter.send("best", **msgspec.to_builtins(scores.best))
         elif board.keep is not None and is_last:

@@ -59,11 +59,18 @@ SETTINGS: dict[str, Setting] = {
         "Timeout in seconds for a worker waiting on another. The run fails when it expires. At least 0.01.",
         flags=("--deadline",),
     ),
-    "save_every": Setting("Steps between checkpoints. 0 saves only at the end.", "a tenth of the run"),
+    "save_every": Setting(
+        "Steps between checkpoints, 0 to save only at the end, or auto to adapt to the cost of saving.",
+        "auto",
+        metavar="STEPS",
+    ),
     "eval_every": Setting(
         "Steps between validation passes. 0 validates only at the end, or picks an interval if a metric is monitored."
     ),
     "keep": Setting("Number of checkpoints to keep."),
+    "checkpoint_copy": Setting(
+        "Keep a verified second copy of the checkpoints here. `weft resume` accepts this folder too.", metavar="DIR"
+    ),
     "keep_best": Setting(
         "Also keep the checkpoint with the best validation metric, such as accuracy, loss or rmse:min.",
         metavar="METRIC",
@@ -74,10 +81,12 @@ SETTINGS: dict[str, Setting] = {
         metavar="METRIC",
     ),
     "restarts": Setting(
-        "Maximum number of automatic restarts after a failure.",
-        "0; with ps, a few restarts if a server is killed",
+        "Maximum number of restarts after any failure, including an exception in the task.",
+        "restart when a process is killed or frozen",
     ),
-    "min_workers": Setting("With --max-workers, wait for workers to join while there are fewer than this."),
+    "min_workers": Setting(
+        "The fewest workers to continue with. With --max-workers, the run waits for others to join."
+    ),
     "max_workers": Setting("Let workers join with `weft join`, up to this many in total. 0 disables joining."),
     "join_at": Setting(
         "With --max-workers, the address on this host that joining workers connect to.",
@@ -154,6 +163,8 @@ def takes_settings(
 
 def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Parameter:
     setting, kind, default = SETTINGS[name], get_type_hints(Config)[name], DEFAULTS[name]
+    if name == "save_every":  # it also takes "auto"
+        kind = str | None
     if is_open:
         kind, default, unset = kind | None, None, unset or str(default)
     text, flags = setting.help, setting.flags

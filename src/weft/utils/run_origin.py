@@ -100,6 +100,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         resumed_by: The launch of the latest `weft resume`.
         surroundings: The working directory and hash seed of the run's processes.
         samples: Fingerprints of some training examples, for detecting changed data.
+        id: A random identifier, which a copy of the run shares.
     """
 
     begun_by: Launch | None = None
@@ -107,3 +108,4 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     resumed_by: Launch | None = None
     surroundings: ProcessEnvironment = ProcessEnvironment()
     samples: list[Sample] = []
+    id: str = ""

@@ -14,6 +14,7 @@ from weft.config import Config, TaskRef
 from weft.cost import LinkSpeed, StepCost
 from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
+from weft.driver.planning.saving import Saving
 from weft.patterns import registry
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
@@ -119,7 +120,7 @@ def test_from_the_task_to_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("weft.patterns.preflight.trial.usable_cores", lambda: 2)
     facts = preflight(task, AllReduce(), config)
     assert facts.step_cost == pytest.approx(HALF_FIXED)
-    plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, 0, "auto")
+    plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, Saving(), "auto")
     assert plan.advice.endswith("use --workers 2.")
 
 

@@ -14,6 +14,7 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
+from weft.driver.planning.saving import Saving
 from weft.patterns.aspects import tail_numel
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
@@ -58,7 +59,7 @@ def predicted(pattern: Pattern, workers: int, facts: Facts) -> StepPlan:
 
 def advised(pattern: Pattern, workers: int, facts: Facts, tried_s: float = 0.0) -> str:
     links = [LinkSpec("shm", workers, 60.0)]
-    return make_plan(config_of(pattern, workers), facts, pattern, links, 20, 0, "auto", tried_s=tried_s).advice
+    return make_plan(config_of(pattern, workers), facts, pattern, links, 20, Saving(), "auto", tried_s=tried_s).advice
 
 
 def takes_s(exchanges: int, nbytes: float, speed: LinkSpeed = SPEED) -> float:

@@ -13,6 +13,7 @@ from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
+from weft.driver.planning.saving import Saving
 from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
@@ -20,7 +21,6 @@ from weft.plan import MemberPlan, Plan
 BALANCE_AUTO = (
     "local batches start equal, then follow each worker's measured speed; a larger one needs more activation memory"
 )
-MIN_SAVE_EVERY = 25
 
 
 def make_plan(
@@ -29,7 +29,7 @@ def make_plan(
     pattern: Pattern,
     specs: Sequence[LinkSpec],
     total_steps: int,
-    save_every: int,
+    saving: Saving,
     why: str,
     more_notes: Sequence[str] = (),
     tried_s: float = 0.0,
@@ -72,7 +72,7 @@ def make_plan(
         links=pattern.costs.traffic(facts, config, all_reduce_bytes_fn(specs), transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
-        checkpoints=checkpoint_policy(config, save_every, total_steps),
+        checkpoints=saving.describe(total_steps, config.keep),
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),
@@ -134,22 +134,3 @@ def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
 def describe_worker_limits(config: Config) -> str:
     waits = f"; training waits if there are fewer than {config.min_workers}" if config.min_workers > 1 else ""
     return f"{config.workers} at the start; others may join, up to {config.max_workers}{waits}"
-
-
-def save_interval(config: Config, total_steps: int, period: int, longest: int) -> int:
-    """Return the steps between checkpoints, or 0 to save only at the end.
-
-    The default is a multiple of the pattern's synchronization period, so that saving needs no extra exchange.
-    """
-    if config.save_every is not None:
-        return config.save_every
-    every = max(MIN_SAVE_EVERY, total_steps // 10)
-    every = longest if longest < min(every, total_steps) else every
-    return math.ceil(every / period) * period
-
-
-def checkpoint_policy(config: Config, every: int, total_steps: int) -> str:
-    when = (
-        f"every {f'{every} steps' if every > 1 else 'step'} and at the end" if 0 < every < total_steps else "at the end"
-    )
-    return f"{when}, the last {config.keep} are kept"

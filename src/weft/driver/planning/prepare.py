@@ -18,8 +18,9 @@ from weft.driver.planning.equivalence_plan import describe_check
 from weft.driver.planning.equivalence_result import Equivalence
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
-from weft.driver.planning.memory import Shortage, shortage_of
-from weft.driver.planning.plan_builder import make_plan, save_interval
+from weft.driver.planning.memory import Shortage, memory_of, shortage_of
+from weft.driver.planning.plan_builder import make_plan
+from weft.driver.planning.saving import Saving, choose_saving
 from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.errors import ConfigError
@@ -39,7 +40,7 @@ class Prepared:
     plan: Plan
     links: list[LinkSpec]  # the first one connects all workers
     total_steps: int
-    save_every: int
+    saving: Saving
     news: dict[str, Any] | None = None  # new measurements, for the event log
     warnings: Sequence[str] = ()  # reported when the run starts
     equal: Equivalence | None = None  # the result of the equivalence check, if requested
@@ -170,10 +171,9 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    save_every = save_interval(
-        config, total, pattern.recovery.sync_period(facts, config), pattern.recovery.longest_save_interval(total)
-    )
-    plan = make_plan(config, facts, pattern, links, total, save_every, choices.transport.why, notes, resolved.tried_s)
+    used = config.workers * sum(memory_of(pattern, facts, config, choices.transport.name).values())
+    saving = choose_saving(config, facts, pattern, total, used)
+    plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
     if choices.short:
         plan.notes.insert(0, choices.short.text)
     plan.choices.update({**choices.in_words, **shown})
@@ -184,4 +184,4 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
         )
         warnings = [*warnings, too_many]
     warnings = [*warnings, *pattern.resolver.warnings(facts, config)]
-    return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])
+    return Prepared(config, pattern, facts, plan, links, total, saving, resolved.news, [*warnings, *facts.warnings])

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from weft.clusters.base import (
     Exited,
+    Frozen,
     ListenAddresses,
     MemberSpec,
     Message,
@@ -25,10 +26,12 @@ from weft.clusters.base import (
 from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, Failures
 from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_listener import Hello
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
+from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, StopRequest
@@ -51,6 +54,8 @@ class Run:
     log: RunLog
     limit: RestartLimit
     join_server: JoinServer | None  # None unless workers may join
+    saver: BackgroundSaver
+    resizer: Resizer | None  # None if the pattern or the cluster cannot change size this way
     pause_at: int = 0  # the step to pause at, or 0
 
     @property
@@ -61,19 +66,21 @@ class Run:
 class Attempt:
     """One attempt at training, from starting the processes until they exit. Each restart of the run is a new attempt.
 
-    ``number`` counts the attempts from 0, and ``found`` is the checkpoint to resume from, if any.
+    ``number`` counts the attempts from 0, and ``found`` is the checkpoint to resume from, if any. ``failed_s``
+    is the time at which the previous attempt failed, if it did.
     """
 
-    def __init__(self, run: Run, number: int, found: NewestCheckpoint | None) -> None:
+    def __init__(self, run: Run, number: int, found: NewestCheckpoint | None, failed_s: float | None = None) -> None:
         prepared, config = run.prepared, run.prepared.config
         roles = prepared.pattern.roles(config.workers)
-        self.run, self.found = run, found
+        self.run, self.found, self.failed_s = run, found, failed_s
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),
             facts=prepared.facts,
             total_steps=prepared.total_steps,
-            save_every=prepared.save_every,
+            saving=prepared.saving,
+            slots=run.saver.slots,
             pause_at=run.pause_at,
             resume_from=found.path if found else "",
         )
@@ -89,7 +96,8 @@ class Attempt:
         self.restarts = ProcessRestarts(run.session, self.job, self.members, run.limit)
         self.heard_s = 0.0  # time of the last message from any process
         self.lead_ended_s = math.inf  # when the lead worker exited successfully
-        self.killed = self.stopped_at_once = False
+        self.frozen = set[int]()
+        self.killed = self.stopped_at_once = self.is_restarting = False
 
     def watch(self) -> FailedAttempt | None:
         """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
@@ -102,6 +110,8 @@ class Attempt:
                 run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
                 self.handle(event)
             self.respawn_process()
+            run.saver.poll()
+            self.stop_for_resize()
             run.log.on_idle()
             self.stop.send_if_wanted()
             if not self.killed:
@@ -119,6 +129,9 @@ class Attempt:
                 self.run.log.on_output(event.member, event.text)
             case Exited():
                 self.on_exit(event)
+            case Frozen() if self.run.limit.recovers:
+                self.frozen.add(event.member)
+                self.run.session.kill(event.member)
             case StopRequested():
                 self.run.interrupts.count = max(1, self.run.interrupts.count)
             case ProcessSnapshot():
@@ -134,7 +147,12 @@ class Attempt:
             event = msgspec.convert(message.data["event"], Event)
             self.restarts.hear(event)
             self.failures.hear(event, message.member)
-            self.run.log.on_event(event)
+            self.run.saver.hear(event)
+            if event.kind != "stopped" or not self.is_restarting or self.run.interrupts.count:
+                self.run.log.on_event(event)
+            if event.kind == "ticks" and self.failed_s is not None:
+                self.run.log.tell("recovered", seconds=time.monotonic() - self.failed_s)
+                self.failed_s = None
 
     def on_exit(self, exited: Exited) -> None:
         role, server = self.alive.pop(exited.member, None), self.run.join_server
@@ -143,7 +161,8 @@ class Attempt:
         if not exited.failed and exited.member == self.run.log.totals.lead:
             self.lead_ended_s = min(self.lead_ended_s, time.monotonic())
         if exited.failed and not self.killed:
-            self.on_failure(failure_of(exited, role))
+            self.on_failure(replace(failure_of(exited, role), is_frozen=exited.member in self.frozen))
+            self.frozen.discard(exited.member)
         elif server is not None and exited.member in server.left:
             self.run.log.tell("left", member=exited.member, cause="it was asked to leave")
 
@@ -157,7 +176,14 @@ class Attempt:
         if not self.failures.spares(failure, self.can_lose(failure.role), came_later):
             return
         log.tell("left", member=member, role=failure.role, cause=failure.cause)
-        if not self.restarts.expect(failure, log.totals.step):
+        limit = self.run.limit
+        if limit.recovers and failure.signal and not limit.may_return(failure) and self.run.join_server is None:
+            # The process cannot enter a running attempt, so the others save and a new attempt starts with all of them.
+            if is_replaced := limit.budget.take(member, time.monotonic(), log.totals.step):
+                self.stop_to_restart()
+        else:
+            is_replaced = self.restarts.expect(failure, log.totals.step)
+        if not is_replaced:
             text = (
                 f"{failure.role.capitalize()} {member} {RestartBudget.TOO_OFTEN}. It is not restarted, and training "
                 "continues without it."
@@ -198,6 +224,18 @@ class Attempt:
         if not ends and (back := self.restarts.start_next()) is not None:
             self.alive[back.member] = back.role
 
+    def stop_for_resize(self) -> None:
+        """Ask the workers to save and stop if the run can have another number of them."""
+        if (resizer := self.run.resizer) is not None:
+            resizer.poll()
+            if resizer.size != self.job.config.workers:
+                self.stop_to_restart()
+
+    def stop_to_restart(self) -> None:
+        if not self.is_restarting:
+            self.is_restarting = True
+            self.run.session.request_stop()
+
     def end_if_due(self) -> None:
         """Kill the remaining processes if the user forces a stop, training has finished, or the attempt has failed."""
         if not self.alive:
@@ -228,4 +266,4 @@ class Attempt:
             self.run.pause_at or self.run.prepared.total_steps
         ):
             failures = record.tolerated  # the others exited early without an error, so blame the tolerated failures
-        return self.failures.summary(failures, self.restarts.checkpoint) if failures else None
+        return self.failures.summary(failures) if failures else None

@@ -30,13 +30,13 @@ class FailedAttempt:
         culprit: The failure that caused the others.
         all: All failures, in order.
         hang: The state of every process, if no error explains the failure.
-        checkpoint: The path of the latest checkpoint, or "" if there is none.
+        at_s: When the failure was detected, on the monotonic clock.
     """
 
     culprit: Failure
     all: Sequence[Failure]
     hang: Hang | None
-    checkpoint: str
+    at_s: float
 
 
 class Failures:
@@ -101,7 +101,7 @@ class Failures:
     def _culprit(self, failures: Sequence[Failure]) -> Failure:
         return root_cause(failures, [m for m, answer in self._answers.items() if answer.is_stopped], self.roles)
 
-    def summary(self, failures: Sequence[Failure], checkpoint: str) -> FailedAttempt:
+    def summary(self, failures: Sequence[Failure]) -> FailedAttempt:
         first = self._culprit(failures)
         hang = None
         if is_unexplained(first) and self._answers:
@@ -115,7 +115,7 @@ class Failures:
                 {member: now - when for member, (when, _) in self._heard.items()},
                 self.roles,
             )
-        return FailedAttempt(first, failures, hang, checkpoint)
+        return FailedAttempt(first, failures, hang, min(self._first_s, time.monotonic()))
 
 
 def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:

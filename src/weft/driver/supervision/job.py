@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from weft.config import Config
+from weft.driver.planning.saving import Saving
 from weft.patterns.facts import Facts
 from weft.utils.run_origin import ProcessEnvironment
 
@@ -25,7 +26,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     run_dir: str
     facts: Facts | None = None
     total_steps: int = 0
-    save_every: int = 0  # 0: only at the end
+    saving: Saving = Saving()
+    slots: list[str] = []  # the paths of the launcher's snapshot slots
     per_host: int = 1  # the largest number of workers on one host
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none

@@ -16,8 +16,9 @@ import msgspec
 
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, SessionEvent
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.config import Config, RunFolder
+from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.job import AttemptStart, Job
 from weft.driver.supervision.join_listener import ANY_HOST, Hello, JoinListener, Refusal, reply_and_close
 from weft.driver.validation import join_address
@@ -34,6 +35,13 @@ class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: str
     job: Job
     link: LinkSpec
+    name: str  # the run's name
+
+
+class Seat(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reply of a synchronous run, whose launcher runs one more worker while the client stays connected."""
+
+    member: int
     name: str  # the run's name
 
 
@@ -228,15 +236,18 @@ def offer_of(
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
     begun = AttemptStart(step=found.step, sampler=found.sampler) if found else AttemptStart()
     around = folder.origin().surroundings
-    job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=around)
+    job = msgspec.structs.replace(
+        job, config=config, run_dir="", resume_from="", slots=[], joins=begun, surroundings=around
+    )
     addresses = {member: address for member, address in listens.items() if member in meets}
     return Offer(job, addresses, len(members), role, folder.path.name, lambda: count(role), meet=not others)
 
 
 @contextmanager
-def open_join_server(config: Config) -> Iterator[JoinServer | None]:
+def open_join_server(prepared: Prepared) -> Iterator[JoinServer | None]:
     """Yield a join server, or None if the run is not elastic. On exit, tell joined workers how the run ended."""
-    if not config.max_workers:
+    config = prepared.config
+    if not (config.max_workers and prepared.pattern.capabilities.is_elastic):
         yield None
         return
     server = JoinServer(join_address(config.join_at), config.insecure, config.max_workers, config.key)
@@ -252,5 +263,5 @@ def open_join_server(config: Config) -> Iterator[JoinServer | None]:
         server.close()
 
 
-def tell(pipe: Pipe, what: Mapping[Literal["place", "over"], msgspec.Struct]) -> None:
+def tell(pipe: Pipe, what: Mapping[Literal["place", "seat", "over"], msgspec.Struct]) -> None:
     pipe.send({kind: msgspec.to_builtins(said) for kind, said in what.items()})

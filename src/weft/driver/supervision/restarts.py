@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from weft.clusters.base import MemberSpec, Session
+from weft.config import Config
 from weft.driver.supervision.job import Job
 from weft.events import Event
 from weft.patterns.base import Role
@@ -19,41 +20,39 @@ PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cau
 
 
 class RestartLimit:
-    """Decides whether a failed run or process may be restarted.
+    """Keeps the history of a run's failures, from which ``failure_policy.decide`` chooses the response.
 
-    ``restarts`` is the user's limit on the number of restarts. If it is None, a restart is allowed only when a process
-    is killed by a signal and its role has ``auto_restart`` set.
+    Attributes:
+        recovers: Whether the run recovers from any killed or frozen process without being asked to.
     """
 
-    def __init__(self, restarts: int | None, roles: Sequence[Role]) -> None:
-        self.restarts = restarts
+    def __init__(self, config: Config, roles: Sequence[Role]) -> None:
+        self.restarts, self.restarted = config.restarts, 0
+        self.recovers = config.restarts is None and config.cluster == "local" and not config.faults
         self.roles = {role.name for role in roles if role.auto_restart}
         self.budget = RestartBudget()
+        self._stalled: list[int] = []
+        self._step = -1
 
     def may_return(self, failure: Failure) -> bool:
-        """Return True if the failed process qualifies for an automatic restart.
-
-        It must have been killed by a signal, and its role must have ``auto_restart`` set.
-        """
+        """Return True if the process was killed by a signal and its role is restarted automatically."""
         return bool(failure.signal) and failure.role in self.roles
 
-    def decide(self, failure: Failure, attempt: int, checkpoint: str, stopping: bool) -> Decision:
-        """Decide whether to restart the whole run after a failure.
-
-        Args:
-            attempt: The number of the failed attempt, counting from 0.
-            checkpoint: The path of the checkpoint that the run would restart from.
-            stopping: Whether the user has asked the run to stop.
-        """
-        by_itself = self.restarts is None and self.may_return(failure) and not stopping
-        if self.restarts is None:
-            may = by_itself and self.budget.take(failure.member, time.monotonic(), checkpoint)
-        else:
-            may = attempt < self.restarts and not stopping
-        decision = decide(failure, may)
-        if by_itself and not decision.restart:
-            return Decision(False, f"{failure.role} {failure.member} {RestartBudget.TOO_OFTEN}")
-        return decision if decision.restart or self.restarts else Decision(False, "")
+    def decide(self, failure: Failure, step: int, can_shrink: bool, is_stopping: bool) -> Decision:
+        """Decide what follows a failure of the whole run, which would restart from ``step``."""
+        self._stalled = [*(self._stalled if step == self._step else ()), failure.member]
+        self._step = step
+        decision = decide(
+            failure,
+            restarts=self.restarts,
+            restarted=self.restarted,
+            stalled=self._stalled,
+            is_automatic=self.recovers or failure.role in self.roles,
+            can_shrink=can_shrink,
+            is_stopping=is_stopping,
+        )
+        self.restarted += decision.action != "end"
+        return decision
 
 
 class ProcessRestarts:
@@ -64,7 +63,7 @@ class ProcessRestarts:
 
     def __init__(self, session: Session, job: Job, members: Sequence[MemberSpec], limit: RestartLimit) -> None:
         self.session, self.job, self.members, self.limit = session, job, members, limit
-        self.checkpoint = job.resume_from  # the latest one, from which a restarted process loads the shared state
+        self.checkpoint = job.resume_from  # from which a restarted process loads the shared state
         self.coming: int | None = None  # the process that was restarted and is not ready yet
         self._waiting: list[int] = []
         self._not_before = self._late_at = 0.0

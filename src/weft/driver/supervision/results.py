@@ -165,9 +165,10 @@ class Totals:
             self.equivalence = values["text"]
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
-        if event.kind == "saved" and event.step < self.total_steps:  # the final checkpoint does not delay training
+        # Neither the final checkpoint nor one that is written in the background delays training.
+        if event.kind == "saved" and event.step < self.total_steps and not values.get("background"):
             self.saving_s += values["seconds"]
-        if event.kind == "balance":  # diagnose the bottleneck with the new local batch sizes only
+        if event.kind in ("balance", "resized"):  # diagnose the bottleneck with the new local batch sizes only
             self.spent.clear()
             self.saving_s = 0.0
         if event.kind != "ticks":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
@@ -13,6 +14,8 @@ from weft.errors import remedy_for
 from weft.events import Event, EventLog, LossAggregator, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
+
+MAX_UNWRITTEN = 100_000
 
 
 class RunLog:
@@ -27,6 +30,7 @@ class RunLog:
         self._outputs: dict[int, FileIO] = {}
         self._losses = LossAggregator(0)
         self._disk_refused = False
+        self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
 
     def __enter__(self) -> RunLog:
         return self
@@ -51,7 +55,10 @@ class RunLog:
 
     def on_event(self, event: Event) -> None:
         with self._writing():
-            self._events.write(event)
+            self._unwritten.append(event)
+            while self._unwritten:
+                self._events.write(self._unwritten[0])
+                self._unwritten.popleft()
         self.totals.add(event)
         self.observer.on_event(event)
         if event.kind == "view" and "members" in event.values:
@@ -84,7 +91,7 @@ class RunLog:
                 self.tell(
                     "warning",
                     text=(
-                        f"{what}. Training continues, but parts of the run's history will be missing. "
+                        f"{what}. Training continues, and its events are written once that is possible. "
                         f"{remedy_for(error)}"
                     ),
                 )

@@ -73,7 +73,7 @@ def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
         part: The fraction of the run after which to pause, or None for no pause.
         done: The number of steps already completed. The pause always comes after this step.
     """
-    every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.save_every
+    every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.saving.every
     if part is None or not every:
         return 0
     step = every * max(round(part * prepared.total_steps / every), done // every + 1)

@@ -1,23 +1,27 @@
-"""Supervises a run, and restarts it from the latest checkpoint after a failure if a restart is allowed."""
+"""Supervises a run, and restarts it from the latest snapshot or checkpoint after a failure or a resize."""
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import itertools
 import time
 
 from weft.clusters.base import Session
 from weft.config import RESULT, RunFolder
-from weft.driver.newest_checkpoint import NewestCheckpoint, find_checkpoint
+from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.attempt import Attempt, Run
+from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
+from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, pause_step
-from weft.errors import Interrupted, MemberFailed, Paused
+from weft.errors import CheckpointError, Interrupted, MemberFailed, Paused
 from weft.report.exporters import Observer
 
 
@@ -39,18 +43,24 @@ def supervise(
     with RunLog(folder, observer, totals) as log:
         log_plan(prepared, log)
         interrupts.training = True
-        with open_join_server(config) as join_server:
-            limit = RestartLimit(config.restarts, prepared.pattern.roles(config.workers))
+        with (
+            open_join_server(prepared) as join_server,
+            open_resizer(prepared, folder, session, log) as resizer,
+            BackgroundSaver(prepared, folder, log) as saver,
+        ):
+            limit = RestartLimit(config, prepared.pattern.roles(config.workers))
             pause_at = pause_step(interrupts.pause_at, prepared, found.step if found else 0)
-            run = Run(prepared, folder, session, interrupts, log, limit, join_server, pause_at)
+            run = Run(prepared, folder, session, interrupts, log, limit, join_server, saver, resizer, pause_at)
             if found:
                 log.restore_history(found.step)
                 log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
-            train(run, found)
+            run, signals = train(run, found), interrupts.count
+            saver.flush(should_give_up=lambda: interrupts.count > signals)
             check_finished(run)
-            result = result_of(prepared, totals, folder, time.monotonic() - started, found.step if found else 0)
+            result = result_of(run.prepared, totals, folder, time.monotonic() - started, found.step if found else 0)
             folder.write(RESULT, result.as_json())
             log.tell("finished", seconds=result.seconds, metrics=result.metrics)
+            saver.flush()  # the copy gets the result too
             return result
 
 
@@ -67,32 +77,49 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
         log.tell("equivalence", **prepared.equal.values)
 
 
-def train(run: Run, found: NewestCheckpoint | None) -> None:
-    """Start the training processes, and restart them after each failure for as long as restarts are allowed."""
+def train(run: Run, found: NewestCheckpoint | None) -> Run:
+    """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
+    failed = None
     for number in itertools.count():
-        failed = Attempt(run, number, found).watch()
-        if failed is None:
-            return
-        found = prepare_restart(run, failed, number)
+        if run.resizer is not None:
+            run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
+        attempt = Attempt(run, number, found, failed.at_s if failed else None)
+        if (failed := attempt.watch()) is not None:
+            found = prepare_restart(run, failed)
+            continue
+        totals = run.log.totals
+        is_over = totals.step >= (run.pause_at or totals.total_steps) or totals.ended_early or run.interrupts.count
+        if is_over or not attempt.is_restarting:
+            break
+        found = run.saver.newest()
+    return run
 
 
-def prepare_restart(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoint | None:
-    """Prepare a restart after attempt ``number`` has failed, and return the checkpoint to resume from.
+def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
+    """Prepare a restart after a failed attempt, and return the snapshot or checkpoint to resume from.
 
     Raises MemberFailed if the run cannot be restarted.
     """
-    totals, log = run.log.totals, run.log
-    decision = run.limit.decide(failed.culprit, number, failed.checkpoint, stopping=run.interrupts.count > 0)
+    totals, log, resizer, workers = run.log.totals, run.log, run.resizer, run.prepared.config.workers
     log_failure(failed, run.folder, log)
-    if not decision.restart:
+    can_shrink = resizer is not None and resizer.can_shrink(workers)
+    decision = run.limit.decide(failed.culprit, run.saver.newest_step(), can_shrink, run.interrupts.count > 0)
+    if decision.action == "end":
+        with contextlib.suppress(CheckpointError):
+            run.saver.flush()  # so that a resume loses as little as a restart would
         raise error_of(failed, decision.reason, run.folder, totals.step)
-    found = find_checkpoint(run.session, run.folder, log)
+    if resizer is not None and decision.action == "shrink":
+        resizer.lose_worker(workers, decision.reason)
+    run.saver.failures += 1
+    found = run.saver.newest()
     step = found.step if found else 0
     if run.join_server is not None:
         run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
+    if step and run.prepared.facts.unsaved:
+        log.tell("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
     lost = max(0, totals.step - step)
     totals.rewind(step)
-    log.tell("restarted", attempt=number + 1, from_step=step, lost_steps=lost, reason=decision.reason)
+    log.tell("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=decision.reason)
     return found
 
 

@@ -389,6 +389,8 @@ class AllReduceCosts(CostModel[AllReduce]):
 
 
 class AllReduceRecovery(Recovery[AllReduce]):
+    takes_snapshots = True
+
     def byzantine_tolerance(self, config: Config) -> int:
         return self.pattern.combine.bears(config.workers)
 

@@ -168,6 +168,8 @@ class DeployedWorkload(Workload[DeployedFederated]):
 
 
 class DeployedRecovery(FederatedRecovery):
+    takes_snapshots = False
+
     def longest_save_interval(self, total_steps: int) -> int:
         """Return 1, because a site stores only its latest reply."""
         return 1

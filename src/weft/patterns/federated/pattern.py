@@ -352,6 +352,8 @@ class FederatedWorkload(Workload[Federated]):
 
 
 class FederatedRecovery(Recovery[Federated]):
+    takes_snapshots = True
+
     @property
     def why_model_incomplete(self) -> str:
         if self.pattern.personal.parts:

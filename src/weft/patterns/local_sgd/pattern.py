@@ -334,6 +334,8 @@ class LocalSGDCosts(CostModel[LocalSGD]):
 
 
 class LocalSGDRecovery(Recovery[LocalSGD]):
+    takes_snapshots = True
+
     def sync_period(self, facts: Facts, config: Config) -> int:
         return (
             config.steps_per_epoch(facts.train_examples or 1) if self.pattern.every == "epoch" else self.pattern.every
@@ -346,7 +348,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         """
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
-        return 0 if shifts else period
+        return 0 if shifts or (self.pattern.every == "epoch" and facts.train_examples is None) else period
 
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.compress != NONE else rank - rank % self.pattern.island

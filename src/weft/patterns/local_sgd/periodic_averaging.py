@@ -13,7 +13,7 @@ from weft.config import COMMON_PART, part_of
 from weft.patterns.aspects import OUTER_MOMENTUM, round_header_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
-from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
+from weft.patterns.training.exchange import PeriodicExchange, WorkerModel, request_flags
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.patterns.training.gradient_all_reduce import (
     GradientAllReduce,
@@ -81,7 +81,7 @@ class PeriodicAveraging(PeriodicExchange):
     def gradients(self, update: Update) -> Update:
         if self.together is not None and not self.apart:
             update = self.together.gradients(update)
-            self.stop = self.together.stop
+            self.stop, self.snapshot = self.together.stop, self.together.snapshot
             return update
         self.weight += update.weight
         self.expected += self.replica.report.examples
@@ -121,11 +121,11 @@ class PeriodicAveraging(PeriodicExchange):
             self.running = RunningBuffers(replica, self.link)
         self.tail.zero_()
         self.rows[self.link.rank, WEIGHT] = self.weight
-        self.rows[self.link.rank, STOP] = float(replica.ctx.stop_requested())
+        self.rows[self.link.rank, STOP] = request_flags(replica.ctx)
         self.rows[self.link.rank, LATE] = float(len(replica.late_buffers))
         self.delta.all_reduce(self.link, [*self.running.stage(scale), self.tail], replica.step)
         weights, stops, late_buffers = self.rows.T.tolist()
-        self.stop = any(stops)
+        self.agree(stops)
         if sum(weights) <= 0:
             raise zero_weight_error(sum(weights), f"in {self.since} steps")
         correction = self.expected / sum(weights)  # 1 unless the task defines its own batch weights

@@ -217,6 +217,8 @@ class SplitWorkload(Workload[SplitPattern]):
 
 
 class SplitRecovery(Recovery[SplitPattern]):
+    takes_snapshots = True
+
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.codec != NONE else 0
 

@@ -342,6 +342,8 @@ class ParameterServerWorkload(Workload[ParameterServer]):
 
 
 class ParameterServerRecovery(Recovery[ParameterServer]):
+    takes_snapshots = True
+
     def elastic_options(self, workers: int) -> dict[str, Any]:
         return {"num_shares": workers}
 

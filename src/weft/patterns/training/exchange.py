@@ -15,6 +15,13 @@ from weft.patterns.training.collected_gradients import dense
 from weft.patterns.training.running_buffers import ModelBuffers
 from weft.patterns.update import Update
 
+STOP, SNAPSHOT = 1, 2
+
+
+def request_flags(ctx: Context) -> float:
+    """Return this rank's requests to stop or to take a snapshot, as one value that an exchange can send."""
+    return float(STOP * ctx.stop_requested() + SNAPSHOT * ctx.snapshot_due())
+
 
 def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
     """Return this worker's parameters that require gradients. A tied parameter appears once, under its first name."""
@@ -83,11 +90,18 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     Attributes:
         stop: Whether the ranks agreed to stop in the last exchange.
+        snapshot: Whether they agreed to take a snapshot after this step. See ``Recovery.takes_snapshots``. A
+            snapshot calls ``flush``, which must then change nothing.
     """
 
     stop: bool = False
+    snapshot: bool = False
     #: The ranks that write local state to a checkpoint, in addition to the common state that rank 0 writes.
     writers: Sequence[int] = ()
+
+    def agree(self, flags: Sequence[float]) -> None:
+        """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""
+        self.stop, self.snapshot = (any(int(flag) & bit for flag in flags) for bit in (STOP, SNAPSHOT))
 
     def gradients(self, update: Update) -> Update:
         """Return the gradients to apply. This is called between backward and the optimizer step."""

@@ -27,7 +27,7 @@ from weft.patterns.training.compressed_buffers import (
     make_buffers,
     take_momentum,
 )
-from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.exchange import Exchange, WorkerModel, request_flags
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
 from weft.patterns.update import Dense, Entry, Rows, Update, multiply
@@ -175,7 +175,7 @@ class GradientAllReduce(Exchange):
     def _rescale_local(self, update: Update) -> Update:
         """Validate and rescale the gradients of a group that has only one rank."""
         replica = self.replica
-        self.stop = replica.ctx.stop_requested()
+        self.agree([request_flags(replica.ctx)])
         if not update.weight and replica.ctx.world > 1:
             return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
@@ -189,7 +189,7 @@ class GradientAllReduce(Exchange):
             check_momentum(replica.optimizer)
         self._fill_buffers(update)
         self.tail.zero_()
-        stop = float(replica.ctx.stop_requested())
+        stop = request_flags(replica.ctx)
         is_whole = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
         late = float(len(replica.late_buffers)) if is_whole else 0.0
         own = (
@@ -219,7 +219,7 @@ class GradientAllReduce(Exchange):
         replica.report.skew_s = max(seconds) - seconds[rank]
         if is_whole:
             replica.rebalance(seconds)
-        self.stop = any(stops)
+        self.agree(stops)
         if not sum(weights) and self.link.world < replica.ctx.world:
             return Update({}, 0.0, update.version)  # this island got no examples from a short batch
         self._check(losses, weights)

@@ -66,7 +66,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
         while not ended:
             meter.begin()
-            report = replica.report = StepReport()
+            report, exchange.snapshot = StepReport(), False
+            replica.report = report
             if memory is not None:
                 memory.begin()
             update = exchange.gradients(replica.gradients())
@@ -84,4 +85,12 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 if ended or exchange.stop or replica.step == watched:
                     report.memory = (memory.peak_bytes, memory.held_bytes)
                     memory = None
-            yield SafePoint(replica.step, exchange.stop, ended, report, *at_safe_point, why_ended=replica.why_ended)
+            yield SafePoint(
+                replica.step,
+                exchange.stop,
+                ended,
+                report,
+                *at_safe_point,
+                snapshot=exchange.snapshot,
+                why_ended=replica.why_ended,
+            )

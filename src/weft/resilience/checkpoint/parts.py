@@ -25,15 +25,13 @@ from weft.serialization.bounded_json import decode_json
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:
     """Write and fsync one part. Raise CheckpointError if the write fails."""
-    # Write wide dtypes first, so that every tensor is aligned to its item size.
-    tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
-    header, crc32 = _header(tensors), {}
+    (header, tensors), crc32 = in_file_order(tensors), {}
     nbytes = len(header) + sum(tensor.nbytes for tensor in tensors.values())
     path = directory / file_of(name)
     with writing(path, nbytes), path.open("wb") as file:
         file.write(header)
         for key, tensor in tensors.items():
-            data = _bytes_of(tensor)
+            data = bytes_of(tensor)
             crc32[key] = zlib.crc32(data)
             file.write(data)
         file.flush()
@@ -55,7 +53,7 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
             table = decode_json(header[8:])
             for name, crc32 in part.crc32.items():
                 tensors[name] = torch.empty(table[name]["shape"], dtype=DTYPE_OF[table[name]["dtype"]])
-                data = _bytes_of(tensors[name])
+                data = bytes_of(tensors[name])
                 if file.readinto(data) != len(data) or zlib.crc32(data) != crc32:
                     problems.append(f"tensor {name!r} of {part.file} does not match its checksum")
     except OSError as error:
@@ -63,6 +61,12 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
     except msgspec.DecodeError as error:
         problems.append(f"the header of {part.file} cannot be read ({error})")
     return tensors, problems
+
+
+def in_file_order(tensors: Mapping[str, Tensor]) -> tuple[bytes, dict[str, Tensor]]:
+    """Return the header and the tensors, with wide dtypes first so that each is aligned to its item size."""
+    ordered = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
+    return _header(ordered), ordered
 
 
 def _header(tensors: Mapping[str, Tensor]) -> bytes:
@@ -77,7 +81,7 @@ def _header(tensors: Mapping[str, Tensor]) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
-def _bytes_of(tensor: Tensor) -> memoryview:
+def bytes_of(tensor: Tensor) -> memoryview:
     """Return the tensor's data as bytes, without a copy if possible.
 
     A copy is made if the tensor is on a GPU, is not contiguous, or is a lazily conjugated or negated view.

@@ -61,6 +61,7 @@ class Coordinator:
             shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
         )
         self.presence.idle = []
+        self.snapshot_at = 0  # the version at which training pauses for an adaptive save
         self.closing = BatchClosing(
             self.server.version, len(self.server.flats), pattern.bound is not None, pattern.waits
         )
@@ -98,6 +99,10 @@ class Coordinator:
             if self.leads and not self.stopping and self.ctx.stop_requested():
                 self.stopping = True
                 self.go_on()
+            elif self.leads and not self.stopping and self.snapshot_at <= self.announced and self.ctx.snapshot_due():
+                self.snapshot_at = self.queue.limit = min(
+                    self.queue.limit, max(self.queue.begun, self.queue.closed + 1)
+                )
 
     def go_on(self) -> None:
         """Let training continue until the next evaluation or checkpoint, or until the step where the run stops."""
@@ -140,9 +145,9 @@ class Coordinator:
     def safe_point(self, version: int, report: StepReport) -> SafePoint:
         self.outbox.count_into(report)
         stop = self.stopping and version == self.queue.limit
-        ended = version == self.ctx.total_steps
+        ended, snapshot = version == self.ctx.total_steps, version == self.snapshot_at == self.queue.limit
         at_safe_point = (self.parts, False, self.checkpoint.meta, self.evaluate, self.server.share_scores)
-        return SafePoint(version, stop, ended, report, *at_safe_point, leads=True)
+        return SafePoint(version, stop, ended, report, *at_safe_point, leads=True, snapshot=snapshot)
 
     def finish(self) -> None:
         for worker in self.presence.idle:

@@ -1,0 +1,66 @@
+"""Chooses how a run saves its state: at fixed steps, or adaptively and if possible in memory."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from weft.config import Config
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
+from weft.report.formatting import format_bytes, format_seconds
+from weft.resilience.intervals import background_interval_s, blocking_interval_s, estimated_cost_s
+
+MIN_SAVE_EVERY = 25
+
+
+@dataclass(frozen=True)
+class Saving:
+    """When and where a run saves.
+
+    Attributes:
+        every: The steps between the checkpoints that the workers write to disk, or 0 for none before the end.
+        is_adaptive: Whether the run also saves at times that depend on the measured cost.
+        in_memory: Whether there is room for snapshots. Without it, adaptive saves go directly to disk.
+        nbytes: The estimated size of a checkpoint.
+    """
+
+    every: int = 0
+    is_adaptive: bool = False
+    in_memory: bool = False
+    nbytes: int = 0
+
+    def describe(self, total_steps: int, keep: int) -> str:
+        """Return the intervals and the most work that can be lost, for the plan."""
+        fixed = f"every {f'{self.every} steps' if self.every > 1 else 'step'} and " * (0 < self.every < total_steps)
+        text = f"{fixed}at the end, the last {keep} are kept"
+        if not self.is_adaptive:
+            return text
+        often = format_seconds(blocking_interval_s(estimated_cost_s(self.nbytes, self.in_memory), self.in_memory))
+        if not self.in_memory:
+            return f"about every {often}, which a failure can lose (snapshots do not fit in memory); also {text}"
+        rarely = format_seconds(round(background_interval_s(estimated_cost_s(self.nbytes, False))))
+        return (
+            f"in memory ({format_bytes(2 * self.nbytes)}) about every {often}, which a worker's failure can lose; on "
+            f"disk about every {rarely}, which the machine's failure can lose; also {text}"
+        )
+
+
+def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: int, used_bytes: int) -> Saving:
+    """Choose the way to save. ``used_bytes`` is the memory that the run's processes are predicted to need."""
+    recovery = pattern.recovery
+    writers = len({recovery.writer_for(rank) for rank in range(config.workers)})
+    nbytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
+    nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
+    is_local = config.cluster == "local"  # only then does the launcher outlive the workers and share their host
+    in_memory = is_local and (not facts.memory_left or used_bytes + 2 * nbytes <= facts.memory_left)
+    if config.save_every is not None:
+        return Saving(config.save_every, False, in_memory, nbytes)
+    period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
+    every = max(MIN_SAVE_EVERY, total_steps // 10)
+    every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
+    # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
+    if not (is_local and recovery.takes_snapshots and longest >= total_steps) or config.faults:
+        return Saving(every, False, in_memory, nbytes)
+    # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
+    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, nbytes)

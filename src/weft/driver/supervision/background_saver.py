@@ -1,0 +1,174 @@
+"""The launcher's side of saving: it owns the snapshots, writes some to disk, and keeps the second copy up to date."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+from weft.config import RunFolder
+from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
+from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.run_copy import update_copy
+from weft.driver.supervision.run_log import RunLog
+from weft.errors import CheckpointError
+from weft.events import Event
+from weft.resilience.checkpoint_copies import verified_manifest, write_snapshot
+from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
+from weft.resilience.disk import writing
+from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
+from weft.resilience.snapshots import Snapshot, create_slots, open_slots
+
+RETRY_S = 0.5
+DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for a full disk
+
+
+class BackgroundSaver(contextlib.ExitStack):
+    """Does the disk work in one thread, so that neither the workers nor the event loop wait for it.
+
+    Attributes:
+        slots: The paths of the snapshot slots, or an empty list if the run takes no snapshots.
+        failures: The number of failures so far, which shortens the interval between writes.
+    """
+
+    def __init__(self, prepared: Prepared, folder: RunFolder, log: RunLog) -> None:
+        super().__init__()
+        self.config, self.folder, self.log, self.failures = prepared.config, folder, log, 0
+        self.slots = self.enter_context(create_slots()) if prepared.config.cluster == "local" else []
+        self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
+        self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
+        self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
+        self._begun = self._written_at = time.monotonic()
+        self._is_copy_due = bool(self.config.checkpoint_copy)
+        self._intact = set[Path]()
+        self._problems: dict[str, str] = {}  # the latest errors, by destination
+
+    def hear(self, event: Event) -> None:
+        if event.kind == "saved":
+            self._intact.add(Path(event.values["path"]))
+            self._is_copy_due = bool(self.config.checkpoint_copy)
+
+    def poll(self) -> None:
+        """Report finished work, and start the next write if it is due."""
+        if self._job is not None:
+            if not self._job.done():
+                return
+            self._collect()
+        now = time.monotonic()
+        interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
+        writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
+        if writes or self._is_copy_due:
+            self._start(writes)
+
+    def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
+        """Write the newest snapshot and update the copy. No worker may be running.
+
+        If that snapshot is the run's last checkpoint and the disk fails, try again until ``should_give_up`` or a
+        timeout, and then raise CheckpointError.
+        """
+        wait_s, begun, has_warned = DISK_WAITS * self.config.deadline_s, time.monotonic(), False
+        while True:
+            self._collect()
+            self._start(writes=True)
+            self._collect()
+            snapshot = self._newest_snapshot()[1]
+            if "run" not in self._problems or snapshot is None or not snapshot.is_required:
+                return
+            if should_give_up() or time.monotonic() - begun > wait_s:
+                raise CheckpointError(self._problems["run"])
+            if not has_warned:
+                has_warned = True
+                text = f"The checkpoint of step {snapshot.step} exists only in memory. Waiting up to {wait_s:g} s"
+                self.log.tell("warning", text=f"{text} for the disk. Free some space now.")
+            self.log.on_idle()
+            time.sleep(RETRY_S)
+
+    def newest_step(self) -> int:
+        """Return the step of the newest snapshot or checkpoint, without verifying it. No worker may be running."""
+        snapshot = self._newest_snapshot()[1]
+        return max([snapshot.step if snapshot else 0, *map(step_of, list_checkpoints(self.folder.checkpoints))])
+
+    def newest(self) -> NewestCheckpoint | None:
+        """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
+        slot, snapshot = self._newest_snapshot()
+        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in list_checkpoints(root)[::-1]]
+        skipped = []
+        for path in sorted(on_disk, key=lambda path: -step_of(path)):
+            if snapshot is not None and snapshot.step >= step_of(path):
+                break
+            try:
+                manifest = verified_manifest(path)
+                return summary_of(str(path), manifest.step, manifest.world, manifest.meta)
+            except CheckpointError as error:
+                skipped.append(error.message)
+                self.log.tell("warning", text=skipped_warning(error.message))
+        if snapshot is not None:
+            return summary_of(slot, snapshot.step, snapshot.world, snapshot.meta)
+        if skipped:
+            raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
+        return None
+
+    def _newest_snapshot(self) -> tuple[str, Snapshot | None]:
+        with open_slots(self.slots) as slots:
+            return (slots[-1].path, slots[-1].record()) if slots else ("", None)
+
+    def _start(self, writes: bool) -> None:
+        self._is_copy_due = False
+        if writes:
+            self._written_at = time.monotonic()
+        self._job = self._thread.submit(self._work, writes)
+
+    def _collect(self) -> None:
+        """Wait for the current job, and report its checkpoint and any new problem."""
+        if self._job is None:
+            return
+        (saved, problems), self._job = self._job.result(), None
+        for where in problems.keys() - self._problems.keys():
+            self.log.tell("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
+        self._problems = problems
+        if saved is not None:
+            self._cost_s = saved.seconds
+            self._intact.add(saved.path)
+            values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
+            self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
+
+    def _work(self, writes: bool) -> tuple[Saved | None, dict[str, str]]:
+        """Return the checkpoint that was written, if any, and the errors by destination. This runs in the thread."""
+        saved, copy = None, self.config.checkpoint_copy
+        problems = {} if writes else {where: text for where, text in self._problems.items() if where == "run"}
+        try:
+            saved = self._write(self.folder.checkpoints) if writes else None
+        except CheckpointError as error:
+            problems["run"] = error.message
+        try:
+            if copy:
+                update_copy(self.folder, RunFolder(Path(copy)))
+                if "run" in problems:
+                    self._write(RunFolder(Path(copy)).checkpoints)
+        except CheckpointError as error:
+            problems["copy"] = error.message
+        return saved, problems
+
+    def _write(self, root: Path) -> Saved | None:
+        """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""
+        with open_slots(self.slots) as slots:
+            slot = next((slot for slot in reversed(slots) if slot.lock(exclusive=False)), None)
+            if slot is None or (snapshot := slot.record()) is None or self._has_intact(root, snapshot.step):
+                return None
+            return write_snapshot(slot, snapshot, root, self.config.keep)
+
+    def _has_intact(self, root: Path, step: int) -> bool:
+        """Return True if ``root`` has an intact checkpoint of ``step`` or later."""
+        with writing(root):
+            later = [path for path in list_checkpoints(root) if step_of(path) >= step]
+        for path in reversed(later):
+            if path not in self._intact:
+                try:
+                    verified_manifest(path)
+                except CheckpointError:
+                    continue
+                self._intact.add(path)
+            return True
+        return False

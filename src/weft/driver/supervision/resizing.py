@@ -1,0 +1,157 @@
+"""Changes of a synchronous run's world size. A new attempt starts from a checkpoint, as after ``weft resume``."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+from weft.clusters import pick_cluster
+from weft.clusters.base import Session
+from weft.clusters.message_pipe import Closed, Pipe
+from weft.config import PLAN, Config, RunFolder
+from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
+from weft.driver.planning.prepare import Prepared, prepare
+from weft.driver.resume_request import resumed_config
+from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
+from weft.driver.supervision.join_server import EndNotice, Seat, tell
+from weft.driver.supervision.run_log import RunLog
+from weft.driver.supervision.stopping import Interrupts
+from weft.driver.validation import join_address
+from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
+from weft.report.exporters import Silent
+from weft.utils.shell_commands import weft_command
+
+POLL_S = 0.1
+JOIN_WAITS = 60  # a run with too few workers waits this many times --deadline for others to join
+
+
+class Resizer:
+    """Tracks how many workers a run can have, and plans the run for that number.
+
+    On one host, ``weft join`` adds a seat for as long as it stays connected, and the launcher starts the worker.
+    """
+
+    def __init__(
+        self, config: Config, folder: RunFolder, session: Session, log: RunLog, listener: JoinListener | None
+    ) -> None:
+        self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
+        self.own = config.workers  # the workers that the run has without any that joined
+        self.seats: list[Pipe] = []
+        self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
+        self._configs: dict[int, Config] = {}
+        self._why = ""
+
+    @property
+    def capacity(self) -> int:
+        return self.own + len(self.seats)
+
+    @property
+    def size(self) -> int:
+        """The largest number of workers that is available and not known to be impossible, or 0 if there is none."""
+        return next((n for n in range(self.capacity, self.config.min_workers - 1, -1) if self._config_for(n)), 0)
+
+    def can_shrink(self, workers: int) -> bool:
+        return any(map(self._config_for, range(self.config.min_workers, workers)))
+
+    def lose_worker(self, workers: int, why: str) -> None:
+        """Give up one of the current ``workers``."""
+        self.own, self._why = workers - 1 - len(self.seats), why
+
+    def poll(self) -> None:
+        """Admit the clients that ask to join, and free the seats of those that have left."""
+        for pipe in [pipe for pipe in self.seats if pipe.ready(0)]:  # a client sends nothing until it disconnects
+            self.seats.remove(pipe)
+            pipe.close()
+            self._why = "a worker left"
+        for pipe, hello in self.listener.poll() if self.listener is not None else ():
+            if self.capacity >= (most := self.config.max_workers):
+                reply_and_close(
+                    pipe, Refusal(f"the run already has the maximum of {most} workers (--max-workers {most}).")
+                )
+                continue
+            with contextlib.suppress(Closed):
+                tell(pipe, {"seat": Seat(self.capacity, self.folder.path.name)})
+                self.log.tell("joined", member=self.capacity, host=hello.host)
+                self.seats.append(pipe)
+                self._why = "a worker joined"
+                if self.capacity >= self.config.min_workers and not self._config_for(self.capacity):
+                    self._warn(self.capacity)
+
+    def resized(self, prepared: Prepared, found: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
+        """Return the run, planned for the current size. If there are too few workers, wait for others to join."""
+        before = prepared.config.workers
+        while (size := self._wait_for_workers(before, interrupts)) != before:
+            config = self._config_for(size)
+            assert config is not None
+            try:
+                prepared = prepare(config, self.session, Silent(), self.folder, found)
+            except (ConfigError, DataError, TaskError) as error:
+                self._rejected[size] = error.message
+                self._warn(size)
+                continue
+            self.folder.write_config(prepared.config)
+            self.folder.write(PLAN, prepared.plan)
+            notes = resume_notes(found, config) if found else []
+            self.log.tell("resized", workers=size, before=before, reason=self._why, notes=notes)
+            break
+        return prepared
+
+    def _wait_for_workers(self, current: int, interrupts: Interrupts) -> int:
+        if not self.size and self.listener is None:  # no smaller layout works, so try the current one again
+            self.own = current
+        if (size := self.size) > 0:
+            return size
+        wait_s, resume = JOIN_WAITS * self.config.deadline_s, weft_command("resume", self.folder.path)
+        until, present = time.monotonic() + wait_s, -1
+        while not self.size:
+            if present != self.capacity:
+                present = self.capacity
+                self.log.tell("quorum", present=present, needed=max(self.config.min_workers, present + 1))
+            if interrupts.count:
+                raise Interrupted(f"Stopped while waiting for workers to join. Resume with: {resume}")
+            if time.monotonic() > until:
+                raise MemberFailed(f"Too few workers joined within {wait_s:g} s. Resume with: {resume}")
+            self.log.on_idle()
+            time.sleep(POLL_S)
+            self.poll()
+        self.log.tell("quorum", present=self.capacity, needed=self.config.min_workers)
+        return self.size
+
+    def _config_for(self, workers: int) -> Config | None:
+        if workers not in self._rejected and workers not in self._configs:
+            try:
+                place, settings = (
+                    pick_cluster(self.config.cluster),
+                    {"workers": workers, "check_equivalence": 0, "tolerance": None},
+                )
+                self._configs[workers] = resumed_config(self.config, place, None, None, {}, settings)[0]
+            except ConfigError as error:
+                self._rejected[workers] = error.message
+        return None if workers in self._rejected else self._configs[workers]
+
+    def _warn(self, size: int) -> None:
+        self.log.tell("warning", text=f"The run cannot use {size} worker{'s' * (size != 1)}: {self._rejected[size]}")
+
+
+@contextlib.contextmanager
+def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> Iterator[Resizer | None]:
+    """Yield a resizer, or None if the pattern has its own way to change size or the cluster has none."""
+    config = prepared.config
+    if prepared.pattern.capabilities.is_elastic or config.cluster != "local":
+        yield None
+        return
+    listener = JoinListener(join_address(config.join_at), False, config.key) if config.max_workers else None
+    resizer, over = Resizer(config, folder, session, log, listener), EndNotice("it has ended", failed=True)
+    try:
+        if listener is not None:
+            log.tell("open", address=listener.address, most=config.max_workers, key=config.key)
+        yield resizer
+        over = EndNotice("it has finished")
+    finally:
+        for pipe in resizer.seats:
+            with contextlib.suppress(Closed):
+                tell(pipe, {"over": over})
+            pipe.close()
+        if listener is not None:
+            listener.close()

@@ -1,0 +1,56 @@
+"""How often to take snapshots and to write checkpoints, given what they cost."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable
+
+#: The share of the training time that snapshots may take (CheckFreq, Mohan et al. 2021).
+OVERHEAD = 0.015
+MIN_SNAPSHOT_S, MIN_DISK_S = 0.25, 5.0
+ASSUMED_MTBF_S = 3600.0  # the mean time between failures, before any has been observed
+#: The (fixed seconds, bytes per second) that are assumed until the first save has been measured.
+MEMORY_SPEED, DISK_SPEED = (0.003, 2e9), (0.01, 3e8)
+
+
+def estimated_cost_s(nbytes: int, in_memory: bool) -> float:
+    fixed_s, bytes_per_s = MEMORY_SPEED if in_memory else DISK_SPEED
+    return fixed_s + nbytes / bytes_per_s
+
+
+def blocking_interval_s(cost_s: float, in_memory: bool) -> float:
+    """Return the time between saves for which the workers wait."""
+    return max(MIN_SNAPSHOT_S if in_memory else MIN_DISK_S, cost_s / OVERHEAD)
+
+
+def background_interval_s(cost_s: float, elapsed_s: float = 0.0, failures: int = 0) -> float:
+    """Return the time between background writes, sqrt(2 x cost x MTBF) (Young 1974)."""
+    return max(MIN_DISK_S, math.sqrt(2 * cost_s * (ASSUMED_MTBF_S + elapsed_s) / (1 + failures)))
+
+
+class SaveTimer:
+    """Decides when the workers save next, from the median cost of the latest saves."""
+
+    def __init__(self, nbytes: int, in_memory: bool, clock: Callable[[], float] = time.monotonic) -> None:
+        self.in_memory, self.clock = in_memory, clock
+        self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
+        self._due_at = math.inf
+
+    def is_due(self) -> bool:
+        now = self.clock()
+        if self._due_at == math.inf:  # start with the first step, because nothing can be lost before it
+            self._due_at = now + self.interval_s
+        return now >= self._due_at
+
+    @property
+    def interval_s(self) -> float:
+        return blocking_interval_s(statistics.median_low(self._costs), self.in_memory)
+
+    def record(self, cost_s: float | None) -> None:
+        """Start the next interval. ``cost_s`` is None if the save was skipped."""
+        if cost_s is not None:
+            self._costs.append(cost_s)
+        self._due_at = self.clock() + self.interval_s

@@ -1,0 +1,113 @@
+"""In-memory snapshots, which are checkpoints that outlive the workers but not the launcher.
+
+The launcher owns two anonymous files in memory, called slots, which workers open through /proc. Nothing is left behind,
+however the launcher ends. A slot holds the checkpoint's parts in the safetensors format, followed by a ``Snapshot``
+record. A small header points to that record and is written last, so a snapshot counts only once it is complete. Workers
+always overwrite the older slot. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+HEADER = struct.Struct("<QQQ")  # the sequence number (0 if the slot is empty), and the record's offset and length
+DATA_OFFSET = 4096
+LOCK_POLL_S = 0.01
+
+
+class SnapshotPart(msgspec.Struct, frozen=True):
+    name: str
+    offset: int
+    header_bytes: int
+    bytes: int
+    state: Any  # as in a checkpoint's manifest
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    step: int
+    world: int
+    meta: Any  # encoded, as in a checkpoint's manifest
+    parts: list[SnapshotPart]
+    spare: list[int]  # the steps of the checkpoints that pruning must keep
+    is_required: bool = False  # it is the run's last checkpoint, which the workers could not write to disk
+
+
+class Slot:
+    """One process's handle on a slot."""
+
+    def __init__(self, path: str) -> None:
+        self.path, self.fd = path, os.open(path, os.O_RDWR | os.O_CLOEXEC)
+
+    def close(self) -> None:
+        os.close(self.fd)
+
+    @property
+    def sequence(self) -> int:
+        return self._header()[0]
+
+    def lock(self, exclusive: bool, timeout_s: float = 0.0) -> bool:
+        """Lock the slot for writing or for reading until it is closed. Return False if that takes too long."""
+        until = time.monotonic() + timeout_s
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(self.fd, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                return True
+            if time.monotonic() >= until:
+                return False
+            time.sleep(LOCK_POLL_S)
+
+    def record(self) -> Snapshot | None:
+        """Return the record of the snapshot in this slot, or None if it has no complete one."""
+        sequence, offset, length = self._header()
+        return msgspec.msgpack.decode(os.pread(self.fd, length, offset), type=Snapshot) if sequence else None
+
+    def clear(self) -> None:
+        os.pwrite(self.fd, HEADER.pack(0, 0, 0), 0)
+
+    def write(self, offset: int, buffers: Iterable[bytes | memoryview]) -> None:
+        for each in buffers:
+            buffer = memoryview(each)
+            while len(buffer):
+                written = os.pwrite(self.fd, buffer, offset)
+                buffer, offset = buffer[written:], offset + written
+
+    def read_into(self, buffer: memoryview, offset: int) -> None:
+        while len(buffer):
+            if not (count := os.preadv(self.fd, [buffer], offset)):
+                raise EOFError("A snapshot is shorter than its record states.")
+            buffer, offset = buffer[count:], offset + count
+
+    def commit(self, snapshot: Snapshot, sequence: int) -> None:
+        data, offset = msgspec.msgpack.encode(snapshot), max(part.offset + part.bytes for part in snapshot.parts)
+        self.write(offset, [data])
+        os.pwrite(self.fd, HEADER.pack(sequence, offset, len(data)), 0)
+
+    def _header(self) -> tuple[int, ...]:
+        return HEADER.unpack(os.pread(self.fd, HEADER.size, 0).ljust(HEADER.size, b"\0"))
+
+
+@contextlib.contextmanager
+def create_slots() -> Iterator[list[str]]:
+    """Create the two slots, and yield their paths. They use memory only once they are written."""
+    fds = [os.memfd_create("weft-snapshot") for _ in range(2)]
+    try:
+        yield [f"/proc/{os.getpid()}/fd/{fd}" for fd in fds]
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+@contextlib.contextmanager
+def open_slots(paths: Sequence[str]) -> Iterator[list[Slot]]:
+    """Yield the slots, oldest first."""
+    with contextlib.ExitStack() as stack:
+        slots = [stack.enter_context(contextlib.closing(Slot(path))) for path in paths]
+        yield sorted(slots, key=lambda slot: slot.sequence)
