@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from itertools import count, permutations
 
-from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, root_cause
+import pytest
+
+from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, decide, root_cause
 
 KILLED = Failure(0, signal=9, signal_name="SIGKILL")
 
@@ -74,3 +76,27 @@ def test_how_one_ended_is_not_how_its_successor_does() -> None:
     assert root_cause(toll.failures, roles={3: "server"}) == Failure(
         3, "server", kind="DeadlineExceeded", message="server 3 gave no sign of life"
     )
+
+
+@pytest.mark.parametrize(
+    ("failure", "situation", "action"),
+    [
+        (KILLED, {}, "restart"),
+        (KILLED, {"restarted": 1000}, "restart"),
+        (KILLED, {"is_stopping": True}, "end"),
+        (KILLED, {"is_automatic": False}, "end"),
+        (KILLED, {"restarts": 0}, "end"),
+        (KILLED, {"stalled": [0, 0, 0]}, "restart"),
+        (KILLED, {"stalled": [0, 0, 0], "can_shrink": True}, "shrink"),
+        (KILLED, {"stalled": [1, 2, 0], "can_shrink": True}, "restart"),
+        (KILLED, {"stalled": [0] * 6, "can_shrink": True}, "end"),
+        (KILLED, {"stalled": [0] * 6, "can_shrink": True, "restarts": 9}, "restart"),
+        (Failure(0, kind="ValueError"), {}, "end"),
+        (Failure(0, kind="ValueError"), {"restarts": 2, "restarted": 1}, "restart"),
+        (Failure(0, kind="ValueError"), {"restarts": 2, "restarted": 2}, "end"),
+        (Failure(0, kind="ConfigError"), {"restarts": 2}, "end"),
+    ],
+)
+def test_the_response_to_a_failure(failure, situation, action):
+    default = {"restarts": None, "restarted": 0, "stalled": [0], "is_automatic": True}
+    assert decide(failure, **default | situation).action == action

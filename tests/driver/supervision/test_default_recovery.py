@@ -1,0 +1,144 @@
+"""Recovery without any option: real signals, resizing, a full disk and the second copy."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests.support import disks
+from tests.support.joining import events_of
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.state_equality import assert_same
+from tests.support.strikes import AtSteps, Slow, send
+
+import weft
+from weft.errors import CheckpointError, MemberFailed, RunFolderError
+from weft.finished_run.difference import final_parameters
+
+pytestmark = pytest.mark.multiprocess
+JOB = {"steps": 120, "batch": 25, "dtype": "float64", "seed": 3, "workers": 2}
+
+
+def assert_equals_one_process(run_dir):
+    truth = train_plainly(Regression(), steps=JOB["steps"], batch=JOB["batch"], run_seed=JOB["seed"])
+    assert distance(final_parameters(run_dir), truth) < 1e-9
+
+
+@pytest.mark.parametrize(
+    ("pattern", "number", "member"),
+    [
+        pytest.param("allreduce", signal.SIGKILL, 0, marks=pytest.mark.smoke),
+        pytest.param("localsgd", signal.SIGSTOP, 1, marks=pytest.mark.ci),
+        ("sharded", signal.SIGKILL, 1),
+        ("ps", signal.SIGKILL, 1),
+        ("ps", signal.SIGSTOP, 2),
+    ],
+)
+def test_a_run_restarts_from_memory_with_the_same_result(tmp_path, pattern, number, member):
+    watch = AtSteps({70: send(number, member)})
+    weft.run(Regression(), pattern=pattern, **JOB, run_dir=tmp_path / "twin")
+    weft.run(Slow(), pattern=pattern, **JOB, run_dir=tmp_path / "run", observer=watch)
+    assert_same(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "twin"))
+    (restart,) = watch.values("restarted")
+    assert restart["from_step"] > 0
+    assert ("frozen" in restart["reason"]) == (number == signal.SIGSTOP)
+    assert len(watch.values("recovered")) == 1
+
+
+def test_restarts_0_ends_the_run_but_keeps_the_newest_snapshot(tmp_path):
+    with pytest.raises(MemberFailed, match="SIGKILL"):
+        weft.run(Slow(), **JOB, restarts=0, run_dir=tmp_path, observer=AtSteps({70: send(signal.SIGKILL, 1)}))
+    weft.resume(tmp_path, task=Slow())
+    assert events_of(tmp_path, "resumed")[0].values["step"] > 0
+    assert_equals_one_process(tmp_path)
+
+
+def crash_loop(tmp_path, **settings):
+    """Run three workers, of which the first cannot get past step 40."""
+    watch = AtSteps({40: lambda _: (tmp_path / "marker").touch()})
+    task = Slow(str(tmp_path / "marker"), fatal=9)
+    weft.run(task, **JOB | {"workers": 3} | settings, run_dir=tmp_path / "run", observer=watch)
+    return watch
+
+
+@pytest.mark.ci
+def test_a_worker_that_cannot_be_replaced_is_dropped(tmp_path):
+    assert [(each["before"], each["workers"]) for each in crash_loop(tmp_path).values("resized")] == [(3, 2)]
+    assert_equals_one_process(tmp_path / "run")
+
+
+def test_a_crash_loop_at_min_workers_ends_the_run(tmp_path):
+    with pytest.raises(MemberFailed, match="6 times without making progress"):
+        crash_loop(tmp_path, min_workers=3)
+
+
+@pytest.mark.parametrize("pattern", ["allreduce", "sharded"])
+def test_a_synchronous_run_grows_when_a_worker_joins(tmp_path, pattern):
+    with ThreadPoolExecutor(1) as pool:
+        stays = []
+        watch = AtSteps({1: lambda w: stays.append(pool.submit(weft.join, w.values("open")[0]["address"]))})
+        weft.run(Slow(), pattern=pattern, **JOB, max_workers=3, run_dir=tmp_path, observer=watch)
+        assert stays[0].result(60).ended
+    assert [each["workers"] for each in watch.values("resized")] == [3]
+    assert not watch.values("stopped")
+    assert_equals_one_process(tmp_path)
+
+
+def fill(disk):
+    with contextlib.suppress(OSError), (disk / "filler").open("wb", buffering=0) as file:
+        while True:
+            file.write(bytes(4096))
+
+
+class FreesTheDisk(AtSteps):
+    """Fills the disk at step 20, and frees it on the first warning that contains ``words``."""
+
+    def __init__(self, disk, words):
+        super().__init__({20: lambda _: fill(disk)})
+        self.disk, self.words = disk, words
+
+    def on_event(self, event):
+        super().on_event(event)
+        if event.kind == "warning" and self.words in event.values["text"]:
+            (self.disk / "filler").unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize(
+    ("save_every", "words"),
+    [pytest.param("auto", "only in memory", marks=pytest.mark.ci), (10, "intact"), (10, "only in memory")],
+)
+def test_a_disk_that_fills_up_and_is_freed_loses_nothing(tmp_path, save_every, words):
+    with disks.small(tmp_path / "disk", "2m") as disk:
+        watch = FreesTheDisk(disk, words)
+        weft.run(Slow(), **JOB, save_every=save_every, run_dir=disk / "run", observer=watch)
+        assert any(words in each["text"] for each in watch.values("warning"))
+        assert_equals_one_process(disk / "run")
+        assert [event.values for event in events_of(disk / "run", "ticks")] == watch.values("ticks")
+
+
+def test_a_disk_that_stays_full_keeps_the_last_good_checkpoint(tmp_path):
+    with disks.small(tmp_path / "disk", "2m") as disk:
+        watch = AtSteps({20: lambda _: fill(disk)})
+        with pytest.raises(CheckpointError, match="space"):
+            weft.run(Slow(), **JOB, save_every=10, deadline_s=1.5, run_dir=disk / "run", observer=watch)
+        (disk / "filler").unlink()
+        weft.resume(disk / "run", task=Slow(), deadline_s=60)
+        assert_equals_one_process(disk / "run")
+
+
+@pytest.mark.parametrize("loss", ["folder", "checkpoints"])
+def test_a_run_resumes_from_its_copy(tmp_path, loss):
+    run, copy, watch = tmp_path / "run", tmp_path / "copy", AtSteps({70: send(signal.SIGKILL, 1)})
+    with pytest.raises(MemberFailed):
+        weft.run(Slow(), **JOB, restarts=0, checkpoint_copy=copy, run_dir=run, observer=watch)
+    shutil.rmtree(run if loss == "folder" else run / "checkpoints")
+    resumed = copy if loss == "folder" else run
+    weft.resume(resumed, task=Slow())
+    assert events_of(resumed, "resumed")[0].values["step"] > 0
+    assert_equals_one_process(resumed)
+    assert_equals_one_process(copy)
+    with pytest.raises(RunFolderError, match="another run"):
+        weft.run(Slow(), **JOB, checkpoint_copy=copy, run_dir=tmp_path / "other")
