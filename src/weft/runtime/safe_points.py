@@ -40,6 +40,7 @@ def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans
             elif evaluate_and_score(point, point.version > handled, saver, link, board, span):
                 return
             if point.snapshot and not (point.ended or point.stop):
+                reporter.flush()  # a restart does not repeat these steps, so they must be reported now
                 with span("save"):
                     saver.snapshot(point, link, board.scores)
         except LeadershipLost:
