@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 
 import pytest
 import safetensors.torch
@@ -48,6 +49,16 @@ def test_a_slot_is_not_overwritten_while_it_is_read(slots):
     assert slots[0].lock(exclusive=False)
     with open_slots([slots[0].path]) as (writer,):
         assert not writer.lock(exclusive=True)
+
+
+def test_closing_a_slot_unlocks_it_although_a_child_has_inherited_it(slots):
+    with open_slots([slots[0].path]) as (reader,):
+        assert reader.lock(exclusive=False)
+        inherited = os.dup(reader.fd)
+    try:
+        assert slots[0].lock(exclusive=True)
+    finally:
+        os.close(inherited)
 
 
 def test_a_snapshot_becomes_the_checkpoint_that_the_workers_would_write(slots, tmp_path):

@@ -47,6 +47,7 @@ class Slot:
         self.path, self.fd = path, os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     def close(self) -> None:
+        fcntl.flock(self.fd, fcntl.LOCK_UN)  # a child that another thread has forked would otherwise keep the lock
         os.close(self.fd)
 
     @property
