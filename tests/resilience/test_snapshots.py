@@ -21,6 +21,7 @@ from weft.resilience.snapshots import DATA_OFFSET, Snapshot, create_slots, open_
 
 PARTS = {
     "common": {"model": {"w": torch.arange(12.0).view(3, 4).T, "empty": torch.zeros(0, 2)}, "step": 7},
+    "rank-0": {"generator": {"state": 2**127 + 1}},
     "rank-1": {"flags": torch.tensor([True, False, True]), "half": torch.tensor(1.5, dtype=torch.bfloat16)},
 }
 

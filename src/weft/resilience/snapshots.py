@@ -68,7 +68,7 @@ class Slot:
     def record(self) -> Snapshot | None:
         """Return the record of the snapshot in this slot, or None if it has no complete one."""
         sequence, offset, length = self._header()
-        return msgspec.msgpack.decode(os.pread(self.fd, length, offset), type=Snapshot) if sequence else None
+        return msgspec.json.decode(os.pread(self.fd, length, offset), type=Snapshot) if sequence else None
 
     def clear(self) -> None:
         os.pwrite(self.fd, HEADER.pack(0, 0, 0), 0)
@@ -87,7 +87,8 @@ class Slot:
             buffer, offset = buffer[count:], offset + count
 
     def commit(self, snapshot: Snapshot, sequence: int) -> None:
-        data, offset = msgspec.msgpack.encode(snapshot), max(part.offset + part.bytes for part in snapshot.parts)
+        data = msgspec.json.encode(snapshot)  # MessagePack cannot hold the 128-bit integers of NumPy's generators
+        offset = max(part.offset + part.bytes for part in snapshot.parts)
         self.write(offset, [data])
         os.pwrite(self.fd, HEADER.pack(sequence, offset, len(data)), 0)
 
