@@ -73,7 +73,11 @@ def _checksums(header: bytes, read: Callable[[int], bytes]) -> dict[str, int]:
 def verified_manifest(path: Path) -> Manifest:
     """Return a checkpoint's manifest after verifying all its files. Raise CheckpointError if it is damaged."""
     manifest = read_encoded_manifest(path)
-    if problems := wrong_files(path, manifest):
+    try:
+        problems = wrong_files(path, manifest)
+    except OSError as error:
+        raise damaged(path, f"its files cannot be listed ({error.strerror})") from error
+    if problems:
         raise damaged(path, problems[0])
     _verify_parts(path, manifest, path)
     return manifest

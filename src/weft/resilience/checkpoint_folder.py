@@ -193,7 +193,7 @@ def wrong_files(path: Path, manifest: Manifest) -> list[str]:
     """List the files that are missing, unexpected or of the wrong size."""
     expected = {part.file: part.bytes for part in manifest.parts}
     found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
-    del found[MANIFEST]
+    found.pop(MANIFEST, None)  # another process may be pruning this checkpoint
     problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
     for name, size in expected.items():
         if name not in found:

@@ -27,8 +27,9 @@ def check_writable(root: Path, nbytes: int) -> None:
 @contextmanager
 def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
     """Convert an OSError from writing ``nbytes`` to ``path`` into a CheckpointError."""
-    free = _free_bytes(path)  # measure it before a partial file uses it up
+    free = 0
     try:
+        free = _free_bytes(path)  # measure it before a partial file uses it up
         yield
     except OSError as error:
         size = f"{_human(nbytes)} to write, " if nbytes else ""

@@ -13,7 +13,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, sk
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.run_copy import update_copy
 from weft.driver.supervision.run_log import RunLog
-from weft.errors import CheckpointError
+from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
 from weft.resilience.checkpoint_copies import verified_manifest, write_snapshot
 from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
@@ -88,12 +88,12 @@ class BackgroundSaver(contextlib.ExitStack):
     def newest_step(self) -> int:
         """Return the step of the newest snapshot or checkpoint, without verifying it. No worker may be running."""
         snapshot = self._newest_snapshot()[1]
-        return max([snapshot.step if snapshot else 0, *map(step_of, list_checkpoints(self.folder.checkpoints))])
+        return max([snapshot.step if snapshot else 0, *map(step_of, _readable(self.folder.checkpoints))])
 
     def newest(self) -> NewestCheckpoint | None:
         """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
         slot, snapshot = self._newest_snapshot()
-        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in list_checkpoints(root)[::-1]]
+        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in _readable(root)[::-1]]
         skipped = []
         for path in sorted(on_disk, key=lambda path: -step_of(path)):
             if snapshot is not None and snapshot.step >= step_of(path):
@@ -144,10 +144,12 @@ class BackgroundSaver(contextlib.ExitStack):
             problems["run"] = error.message
         try:
             if copy:
-                update_copy(self.folder, RunFolder(Path(copy)))
-                if "run" in problems:
-                    self._write(RunFolder(Path(copy)).checkpoints)
-        except CheckpointError as error:
+                try:
+                    update_copy(self.folder, RunFolder(Path(copy)))
+                finally:  # also if the run folder cannot even be read
+                    if "run" in problems:
+                        self._write(RunFolder(Path(copy)).checkpoints)
+        except (CheckpointError, RunFolderError) as error:
             problems["copy"] = error.message
         return saved, problems
 
@@ -172,3 +174,11 @@ class BackgroundSaver(contextlib.ExitStack):
                 self._intact.add(path)
             return True
         return False
+
+
+def _readable(root: Path) -> list[Path]:
+    """Return the checkpoints in ``root``, or none if its disk has failed, which the writes to it report."""
+    try:
+        return list_checkpoints(root)
+    except OSError:
+        return []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -44,7 +45,7 @@ def update_copy(folder: RunFolder, copy: RunFolder) -> None:
             try:
                 copy_checkpoint(path, copy.checkpoints, config.keep, spare=[*map(step_of, paths)])
             except CheckpointError:
-                if path == paths[-1] and path.exists():  # an older one may be damaged, or have been pruned meanwhile
+                if path == paths[-1] and os.path.exists(path):  # an older one may be damaged, or have been pruned meanwhile
                     raise
     with writing(copy.path):
         _copy_files(folder, copy, RESULT)  # last, because it marks the copy as finished
