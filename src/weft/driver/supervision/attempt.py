@@ -109,8 +109,9 @@ class Attempt:
             for event in [*run.session.poll(0.1), *(run.join_server.poll() if run.join_server is not None else ())]:
                 run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
                 self.handle(event)
+            if saved := run.saver.poll():
+                self.restarts.checkpoint = str(saved.path)  # the earlier one may have been pruned
             self.respawn_process()
-            run.saver.poll()
             self.stop_for_resize()
             run.log.on_idle()
             self.stop.send_if_wanted()

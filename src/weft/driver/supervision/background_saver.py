@@ -50,17 +50,17 @@ class BackgroundSaver(contextlib.ExitStack):
             self._intact.add(Path(event.values["path"]))
             self._is_copy_due = bool(self.config.checkpoint_copy)
 
-    def poll(self) -> None:
-        """Report finished work, and start the next write if it is due."""
-        if self._job is not None:
-            if not self._job.done():
-                return
-            self._collect()
+    def poll(self) -> Saved | None:
+        """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
+        if self._job is not None and not self._job.done():
+            return None
+        saved = self._collect()
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
         if writes or self._is_copy_due:
             self._start(writes)
+        return saved
 
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
         """Write the newest snapshot and update the copy. No worker may be running.
@@ -120,10 +120,10 @@ class BackgroundSaver(contextlib.ExitStack):
             self._written_at = time.monotonic()
         self._job = self._thread.submit(self._work, writes)
 
-    def _collect(self) -> None:
+    def _collect(self) -> Saved | None:
         """Wait for the current job, and report its checkpoint and any new problem."""
         if self._job is None:
-            return
+            return None
         (saved, problems), self._job = self._job.result(), None
         for where in problems.keys() - self._problems.keys():
             self.log.tell("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
@@ -133,6 +133,7 @@ class BackgroundSaver(contextlib.ExitStack):
             self._intact.add(saved.path)
             values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
+        return saved
 
     def _work(self, writes: bool) -> tuple[Saved | None, dict[str, str]]:
         """Return the checkpoint that was written, if any, and the errors by destination. This runs in the thread."""
