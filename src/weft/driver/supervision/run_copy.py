@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 from pathlib import Path
@@ -9,14 +10,18 @@ from pathlib import Path
 import msgspec
 
 from weft.config import CONFIG, DATA, ORIGIN, PLAN, RESULT, Config, RunFolder, write_atomically
-from weft.errors import CheckpointError, ConfigError, RunFolderError
+from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint, RunFolderError
 from weft.resilience.checkpoint_copies import copy_checkpoint
-from weft.resilience.checkpoint_folder import list_checkpoints, step_of
+from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.disk import check_writable, writing
+from weft.resilience.scoreboard import SCORES
 
 
 def check_copy(config: Config, folder: RunFolder, resumes: bool) -> None:
-    """Raise an error unless the folder for the copy is writable and holds no other run."""
+    """Raise an error unless the folder for the copy is writable and holds no other run.
+
+    If it holds this run, the two folders are reconciled.
+    """
     copy = RunFolder(Path(config.checkpoint_copy))
     if copy.path.resolve() == folder.path.resolve():
         raise ConfigError("--checkpoint-copy is the run folder itself. Choose a folder on another disk.")
@@ -26,6 +31,23 @@ def check_copy(config: Config, folder: RunFolder, resumes: bool) -> None:
         if copy.writer() is not None or copy.result() is not None:
             raise RunFolderError(f"The run was already resumed from its copy. Continue with {str(copy.path)!r}.")
     check_writable(copy.checkpoints, 0)
+    if RunFolder.holds_run(copy.path):
+        with writing(copy.path):
+            _copy_files(folder, copy, folder.events.name)  # updates only append, so both must start out equal
+        _restore_best(folder, copy)
+
+
+def _restore_best(folder: RunFolder, copy: RunFolder) -> None:
+    """Copy the checkpoint of --keep-best back if the run has lost it. Otherwise, the copy would prune it too."""
+    paths = {step_of(path): path for path in list_checkpoints(copy.checkpoints)}
+    own, best_steps = {*map(step_of, list_checkpoints(folder.checkpoints))}, set[int]()
+    for path in paths.values():
+        with contextlib.suppress(CheckpointError):
+            if best := read_encoded_manifest(path).meta.get(SCORES, {}).get("best"):
+                best_steps.add(best["step"])
+    if (step := max(best_steps, default=0)) in paths.keys() - own:
+        with contextlib.suppress(DamagedCheckpoint):
+            copy_checkpoint(paths[step], folder.checkpoints, keep=len(own) + 1, spare=own)
 
 
 def update_copy(folder: RunFolder, copy: RunFolder) -> None:
