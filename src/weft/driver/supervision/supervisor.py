@@ -21,7 +21,7 @@ from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, pause_step
-from weft.errors import CheckpointError, Interrupted, MemberFailed, Paused
+from weft.errors import CheckpointError, Interrupted, MemberFailed, Paused, WeftError
 from weft.report.exporters import Observer
 
 
@@ -54,7 +54,13 @@ def supervise(
             if found:
                 log.restore_history(found.step)
                 log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
-            run, signals = train(run, found), interrupts.count
+            try:
+                run, signals = train(run, found), interrupts.count
+            except WeftError:
+                if interrupts.count < 2:
+                    with contextlib.suppress(CheckpointError):
+                        saver.flush()  # so that a resume loses as little as a restart would
+                raise
             saver.flush(should_give_up=lambda: interrupts.count > signals)
             check_finished(run)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, found.step if found else 0)
@@ -106,7 +112,7 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
     decision = run.limit.decide(failed.culprit, run.saver.newest_step(), can_shrink, run.interrupts.count > 0)
     if decision.action == "end":
         with contextlib.suppress(CheckpointError):
-            run.saver.flush()  # so that a resume loses as little as a restart would
+            run.saver.flush()  # before the error, which names the latest checkpoint
         raise error_of(failed, decision.reason, run.folder, totals.step)
     if resizer is not None and decision.action == "shrink":
         resizer.lose_worker(workers, decision.reason)
