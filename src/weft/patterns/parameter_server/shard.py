@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -469,7 +470,8 @@ def cut(state: Mapping[str, Any], start: int, stop: int, numel: int) -> dict[str
     """Return the optimizer state for elements ``start`` to ``stop`` of a parameter with ``numel`` elements."""
     if stop - start == numel:
         return dict(state)
-    return {k: v.reshape(-1)[start:stop].clone() if is_per_element(k, v) else v for k, v in state.items()}
+    # A server with replicas holds several pieces, which must not share a tensor such as Adam's step counter.
+    return {k: v.reshape(-1)[start:stop].clone() if is_per_element(k, v) else deepcopy(v) for k, v in state.items()}
 
 
 def concat_state(values: Sequence[Any], key: str, shape: Sequence[int]) -> Any:
