@@ -61,7 +61,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     memory, watched = replica.memory, min(ctx.total_steps, replica.step + MEMORY_STEPS)
     with contextlib.closing(exchange):
         ended = replica.step == ctx.total_steps or bool(replica.why_ended)
-        if ended or ctx.scoreboard.is_due(replica.step):  # resumed before this step's evaluation or stop
+        # The run may have resumed before this step's evaluation, pause or stop.
+        if ended or ctx.scoreboard.is_due(replica.step) or 0 < ctx.pause_at == replica.step:
             yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point, why_ended=replica.why_ended)
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
         while not ended:

@@ -133,7 +133,7 @@ class Coordinator:
 
     def is_due(self, version: int) -> bool:
         """Return True if an evaluation or checkpoint is due at ``version`` and may not have finished yet."""
-        if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version):
+        if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version) or 0 < self.ctx.pause_at == version:
             return True
         return version > max(self.server.built.version, self.announced) and self.next_pause(version - 1) == version
 
