@@ -89,6 +89,8 @@ def train(run: Run, found: NewestCheckpoint | None) -> Run:
     for number in itertools.count():
         if run.resizer is not None:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
+        if number and found and (unsaved := run.prepared.facts.unsaved):
+            run.log.tell("warning", text=f"The restart may change the result. {unsaved}")
         attempt = Attempt(run, number, found, failed.at_s if failed else None)
         if (failed := attempt.watch()) is not None:
             found = prepare_restart(run, failed)
@@ -121,8 +123,6 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
     step = found.step if found else 0
     if run.join_server is not None:
         run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
-    if step and run.prepared.facts.unsaved:
-        log.tell("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
     lost = max(0, totals.step - step)
     totals.rewind(step)
     log.tell("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=decision.reason)
