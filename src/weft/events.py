@@ -54,6 +54,7 @@ failed       cause, traceback.
 restarted    attempt, from_step.
 recovered    seconds, from detecting a failure until the first step after the restart.
 resized      workers, before, reason, notes (on any state that is dropped). The run continues with another world size.
+copied       host, command. That host keeps a copy of the run, which the command resumes there.
 warning      text.
 stopped      reason.
 finished     metrics, seconds.

@@ -20,7 +20,7 @@ from weft.config import COMPARISON_SETTINGS
 from weft.settings.run_settings import takes_settings
 
 
-@takes_settings(COMPARISON_SETTINGS, unset={"workers": "2"})
+@takes_settings((*COMPARISON_SETTINGS, "hosts", "insecure"), unset={"workers": "2"})
 def compare(
     task: TaskArgument,
     t: TaskSettings,
@@ -90,7 +90,6 @@ def compare(
     **settings: Any,
 ) -> None:
     """Train a task with several patterns and recommend one."""
-    from weft.comparison.api import WORKERS
     from weft.comparison.api import compare as race
     from weft.comparison.folder import PAGE
     from weft.comparison.table import Live, render
@@ -100,8 +99,6 @@ def compare(
     if data is not None:
         t = [*t, data_option(data)]
     console = PipedConsole(stderr=json_)
-    if settings["workers"] is None:
-        settings["workers"] = WORKERS
     with Live(console) as live:
         found = race(
             task,

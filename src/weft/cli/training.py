@@ -202,7 +202,7 @@ def key(
     PipedConsole(stderr=True).print(text, markup=False, soft_wrap=True)
 
 
-@takes_settings(("link", "device", "threads", "deadline_s", "insecure"))
+@takes_settings(("hosts", "link", "device", "threads", "deadline_s", "key", "insecure"))
 def probe(
     t: TaskSettings,
     task: Annotated[
@@ -210,7 +210,7 @@ def probe(
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option("--workers", "-w", help="Number of workers. [default: 2, or as many as torchrun started]"),
+        typer.Option("--workers", "-w", help="Number of workers. [default: 2, or as many as --hosts or torchrun give]"),
     ] = None,
     *,
     cluster: Cluster = "auto",
@@ -223,7 +223,7 @@ def probe(
     """
     from weft.clusters import PRELOAD, is_follower, pick_cluster
 
-    place = pick_cluster(cluster)
+    place = pick_cluster(cluster, settings["hosts"])
     with place.open(PRELOAD) as session, open_terminal(json_, is_follower(place.name)) as terminal:
         from weft import driver
         from weft.driver.request import make_probe_config
@@ -246,7 +246,7 @@ def open_run(
 
     task_options, pattern_options = parse_assignments(t, "task"), parse_assignments(o, "pattern")
     check_file(task, task_options)
-    place = pick_cluster(cluster)
+    place = pick_cluster(cluster, settings.get("hosts"))
     session = place.open(PRELOAD)
     try:
         from weft import driver

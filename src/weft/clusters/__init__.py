@@ -9,18 +9,31 @@ import os
 
 from weft.clusters.base import Cluster
 from weft.clusters.launchers import torchrun_variables
-from weft.errors import ConfigError, UnknownName
+from weft.errors import ConfigError, Incompatible, UnknownName
 
 PRELOAD = ("weft.runtime.main", "cloudpickle", "encodings.idna")  # modules that every process imports
 SCRIPT = "script"  # the cluster name recorded for runs that a script creates with weft.attach
+HOSTS = "hosts"
+WITH_AGENTS = ("torchrun", HOSTS)  # the clusters that can span several hosts
 CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 
 
-def pick_cluster(cluster: Cluster | str) -> Cluster:
+def pick_cluster(cluster: Cluster | str, hosts: object = None) -> Cluster:
     """Return the cluster with this name. A ``Cluster`` instance is returned unchanged.
 
-    "auto" selects "torchrun" if torchrun, srun or mpirun started this process, and "local" otherwise.
+    "auto" selects "torchrun" if torchrun, srun or mpirun started this process, and "local" otherwise. If the user
+    has listed ``hosts``, it selects the cluster that reaches them.
     """
+    if hosts:
+        name = cluster.name if isinstance(cluster, Cluster) else cluster
+        if name not in ("auto", HOSTS) or under_torchrun():
+            other = f"--cluster {name}" if name not in ("auto", HOSTS) else "the launcher that started this process"
+            raise Incompatible(f"--hosts starts its own processes, so it conflicts with {other}. Use only one of them.")
+        cluster = HOSTS
+    if cluster == HOSTS:
+        from weft.clusters.ssh import Hosts
+
+        return Hosts()
     if isinstance(cluster, Cluster):
         return cluster
     if cluster == "auto":
@@ -45,38 +58,9 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
     raise UnknownName.of("cluster", cluster, CLUSTERS)
 
 
-def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool = False) -> tuple[str, str]:
-    """Return the transport that connects the workers, and the reason for choosing it.
-
-    Args:
-        link: The transport that the user requested, or "auto".
-        apart: Whether the workers share a machine but communicate over a virtual network.
-
-    Raises:
-        Incompatible: If the transport cannot work on this cluster.
-    """
-    place = pick_cluster(cluster)
-    if apart and link == "auto" and world > 1:
-        return "gloo", "workers communicate over a network"
-    transport, why = (link, "requested") if link != "auto" else place.default_transport(world, device)
-    place.check(transport)
-    return transport, why
-
-
 def under_torchrun() -> bool:
-    """Return True if torchrun, srun or mpirun started this process.
-
-    Raises ConfigError if an unknown launcher started several processes, because each would silently train alone.
-    """
-    if torchrun_variables(os.environ):
-        return True
-    if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
-        raise ConfigError(
-            f"RANK and WORLD_SIZE indicate that this is process {os.environ['RANK']} of {os.environ['WORLD_SIZE']}, "
-            "but torchrun did not start it (TORCHELASTIC_RUN_ID is not set). Launch with torchrun, or use --cluster "
-            "local to train in each process independently."
-        )
-    return False
+    """Return True if an external launcher, such as torchrun, srun or mpirun, started this process."""
+    return bool(torchrun_variables(os.environ))
 
 
 def rank_here() -> int:

@@ -21,17 +21,9 @@ from weft.utils.run_origin import ProcessEnvironment
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
+    from weft.config import Config
 
 NO_TIMEOUT_S = 1e7  # effectively unlimited, for calls that are bounded by another timeout
-
-
-@dataclass(frozen=True)
-class StoreSpec:
-    """The address of a torch TCPStore that all processes can reach. ``prefix`` namespaces this group's keys."""
-
-    host: str
-    port: int
-    prefix: str
 
 
 @dataclass(frozen=True)
@@ -44,7 +36,8 @@ class LinkSpec:
     Attributes:
         nbytes: Bytes of shared memory that each process allocates in the transport.
         host: Address on which this process listens.
-        store: Rendezvous store. If None, Gloo and NCCL use a file on this host.
+        rendezvous: The group's name in the launcher's store, or "" if one fork server starts the whole group.
+        gateway: The socket through which this process reaches that store.
     """
 
     transport: str
@@ -54,7 +47,8 @@ class LinkSpec:
     port: int = 0  # for tcp, rank r listens on port + r; 0 picks free ports
     device: str = "cpu"
     host: str = "127.0.0.1"
-    store: StoreSpec | None = None
+    rendezvous: str = ""
+    gateway: str = ""
     group: str = WORLD
     aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
     members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
@@ -152,12 +146,16 @@ class Exited:
     Attributes:
         signal: The signal that killed the process, or 0.
         error: The exception that the process raised, serialized by ``errors.to_wire``, or None.
+        host: The name of the process's host, in a run on several.
+        lost: Why that host no longer counts as reachable, if that is what ended the process.
     """
 
     member: int
     code: int
     signal: int = 0
     error: dict[str, Any] | None = None
+    host: str = ""
+    lost: str = ""
 
     @property
     def failed(self) -> bool:
@@ -225,10 +223,19 @@ class Session(ABC):
 
     launch: str = ""  # ID of the external launch, stable across restarts; empty if there is none
     agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
-    notes: tuple[str, ...] = ()  # shown in the plan
-    hosts: tuple[tuple[int, ...], ...] = ()  # process IDs grouped by host, in a multi-host run
+    hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, if agents start them
     apart: bool = False  # all workers are on one machine but communicate over a virtual network
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
+
+    @property
+    def spans_hosts(self) -> bool:
+        """Whether the run's processes are on more than one host."""
+        return False
+
+    @property
+    def local(self) -> Session:
+        """A session whose processes can read this machine's files."""
+        return self
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         """Make new processes use the working directory and hash seed of the run that is being resumed.
@@ -240,7 +247,7 @@ class Session(ABC):
         """
         return []
 
-    def join(self, request: Mapping[str, str], deadline_s: float, insecure: bool) -> bool:
+    def join(self, request: Mapping[str, str], config: Config) -> bool:
         """Rendezvous with the other processes, which must all pass the same ``request``.
 
         Returns True if this process should drive the run, and False if it should call ``follow``.
@@ -314,9 +321,11 @@ class Cluster(ABC):
     def check(self, transport: str) -> None:
         """Raise Incompatible if ``transport`` cannot work on this cluster."""
 
-    @abstractmethod
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         """Return the best transport for this group and the reason for choosing it."""
+        if world == 1:
+            return "none", "a single worker needs no communication"
+        return ("nccl", "gradients on GPUs") if device == "cuda" else ("tcp", "processes on several hosts")
 
 
 @dataclass

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import msgspec
 
+from weft.clusters.agents.gateway import LauncherStore
 from weft.clusters.base import LinkSpec, MemberSpec, ProcessHandle, resolve
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
@@ -61,6 +62,8 @@ class GroupTransport:
 
     def __init__(self, spec: LinkSpec, standings: Sequence[NetworkNamespace] = ()) -> None:
         self.spec, self.standings = spec, standings
+        self.members = spec.members or tuple(range(spec.world))
+        self.launcher_store = LauncherStore(spec.gateway, spec.rendezvous, spec.deadline_s)
         self.region: Any = None
         self.listeners: list[socket.socket] = []
         self.where: list[tuple[str, int]] = []
@@ -70,7 +73,7 @@ class GroupTransport:
 
             most = memory_left() // (2 * spec.world)  # payloads that do not fit in the heap use sockets
             self.region = Region.create(spec.world, min(spec.nbytes, most) if spec.frames else spec.nbytes)
-        if (spec.transport == "tcp" and spec.store is None) or (self.region is not None and spec.frames):
+        if (spec.transport == "tcp" and not spec.rendezvous) or (self.region is not None and spec.frames):
             try:
                 for rank in range(1 if spec.addresses else spec.world):
                     self.listeners.append(self._listen(rank, spec.host, spec.port + rank if spec.port else 0))
@@ -78,7 +81,7 @@ class GroupTransport:
                 self.close()
                 raise
             self.where = [listener.getsockname()[:2] for listener in self.listeners]
-        elif spec.transport in ("gloo", "nccl") and spec.store is None:
+        elif spec.transport in ("gloo", "nccl") and not spec.rendezvous:
             self.store = os.memfd_create("weft-store")  # anonymous, so it disappears with its last user
 
     def _listen(self, rank: int, host: str, port: int) -> socket.socket:
@@ -102,34 +105,34 @@ class GroupTransport:
             from weft.comm.shm import ShmLink
 
             return ShmLink(self.region, rank, spec.deadline_s, members=spec.members)
-        if spec.transport == "tcp" and spec.store is None:
+        if spec.transport == "tcp" and not spec.rendezvous:
             from weft.comm.collectives import RingLink
 
-            members = spec.members or tuple(range(spec.world))
             chosen: dict[str, Any] = {"collective": spec.collective, "speed": spec.speed}
-            return RingLink(self.endpoint(rank), rank, spec.world, "tcp", spec.deadline_s, members=members, **chosen)
+            return RingLink(
+                self.endpoint(rank), rank, spec.world, "tcp", spec.deadline_s, members=self.members, **chosen
+            )
         if spec.transport in ("tcp", "hierarchical"):
             from weft.comm.hierarchical import join_by_store, join_hosts
-            from weft.comm.torch_distributed import connect_store
 
-            assert spec.store is not None
-            at = spec.store
-            store = connect_store(at.host, at.port, prefix=at.prefix, deadline_s=spec.deadline_s)
             told: dict[str, Any] = {"address": spec.host, "deadline_s": spec.deadline_s, "members": spec.members}
-            told |= {"collective": spec.collective, "speed": spec.speed}
+            told |= {"collective": spec.collective, "speed": spec.speed, "key": spec.key}
             if spec.transport == "tcp":
-                return join_by_store(rank, range(spec.world), store, **told)
-            return join_hosts(rank, spec.hosts, store, nbytes=spec.nbytes, **told)
+                return join_by_store(
+                    rank, range(spec.world), self.launcher_store, port=spec.port and spec.port + rank, **told
+                )
+            return join_hosts(rank, spec.hosts, self.launcher_store, nbytes=spec.nbytes, **told)
         if spec.transport == "none":
             from weft.comm.link import SoloLink
 
             return SoloLink()
-        from weft.comm.torch_distributed import TorchDistLink, connect_store
+        from weft.comm.hierarchical import torch_store_by_store
+        from weft.comm.torch_distributed import TorchDistLink
 
         backend: Literal["gloo", "nccl"] = "nccl" if spec.transport == "nccl" else "gloo"
         meet: Any = f"/proc/self/fd/{self.store}"
-        if s := spec.store:
-            meet = connect_store(s.host, s.port, prefix=s.prefix, deadline_s=spec.deadline_s)
+        if spec.rendezvous:
+            meet = torch_store_by_store(rank, self.members[0], self.launcher_store, spec.host, spec.deadline_s)
         limits = {"deadline_s": spec.deadline_s, "call_s": spec.call_s}
         standing = self._standing(rank)
         host = standing.address if standing else spec.host
@@ -137,10 +140,17 @@ class GroupTransport:
 
     def endpoint(self, rank: int, incarnation: int = 0) -> Endpoint:
         """Return the endpoint of ``rank``, and close the inherited listeners of all other ranks."""
+        from weft.comm.hierarchical import endpoint_by_store
         from weft.comm.shm import ShmEndpoint
         from weft.comm.tcp import TcpEndpoint
 
-        spec, addresses = self.spec, self.addresses()
+        spec = self.spec
+        if spec.rendezvous:
+            at = (spec.host, spec.port and spec.port + rank)
+            return endpoint_by_store(
+                self.members[rank], self.members, self.launcher_store, at, spec.deadline_s, spec.key, incarnation
+            )
+        addresses = self.addresses()
         member, listener = list(addresses)[rank], self.listeners[rank]
         for other in self.listeners:
             if other is not listener:
@@ -159,20 +169,19 @@ class GroupTransport:
 
     def addresses(self) -> dict[int, tuple[str, int]]:
         """Return the listening address of each process, keyed by its ID."""
-        members = self.spec.members or tuple(range(self.spec.world))
-        return dict(zip(members, self.where, strict=True))
+        return dict(zip(self.members, self.where, strict=True))
 
     def mark_dead(self, member: int) -> None:
         if (rank := self.spec.rank_of(member)) is None:
             return
         if self.region is not None:
             self.region.mark_dead(rank)
-        if self.spec.frames:
+        if self.spec.frames and self.listeners:
             self.listeners[rank].close()  # otherwise the kernel would keep accepting connections
 
     def listen_again(self, member: int) -> None:
         """Listen again on the address of an exited process. Raise AddressInUse if the port has been taken."""
-        if self.spec.frames and (rank := self.spec.rank_of(member)) is not None:
+        if self.spec.frames and self.listeners and (rank := self.spec.rank_of(member)) is not None:
             self.listeners[rank] = self._listen(rank, *self.where[rank])
 
     def close(self) -> None:
@@ -318,7 +327,7 @@ class ForkServer:
             if command["do"] == "start":
                 self._start(command)
             elif command["do"] == "start again":
-                self._respawn_child(MemberSpec(**command["member"]))
+                self._respawn_child(MemberSpec(**command["members"][0]))
             elif command["do"] == "path":
                 sys.path[:] = command["path"]
                 importlib.invalidate_caches()
@@ -339,8 +348,7 @@ class ForkServer:
                 self.launcher.send({"event": "rests", "members": len(self.children)})
 
     def _start(self, command: dict[str, Any]) -> None:
-        if command["links"] or not self.children:  # a store keeper is in no group and keeps running
-            self._close_transports()
+        self._close_transports()
         try:
             for link in command["links"]:
                 self.transports.append(GroupTransport(msgspec.convert(link, LinkSpec), self.standings))

@@ -10,6 +10,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -44,7 +46,7 @@ class ProcessSession(Session):
         self._preload, self._env = preload, env or {}
         self._spawn(hash_seed_for(os.environ))
         # Share our sys.path, so that a task passed as an object can be imported there.
-        self._send(path_command(preload))
+        self.send(path_command(preload))
 
     def _spawn(self, hash_seed: int) -> None:
         """Start the fork server. Its hash seed is fixed at startup, and its children inherit it."""
@@ -75,7 +77,7 @@ class ProcessSession(Session):
             self._kill()
             self._spawn(wanted.hash_seed)
         is_here = os.path.isdir(wanted.folder)
-        self._send(path_command(self._preload, wanted.folder if is_here else ""))
+        self.send(path_command(self._preload, wanted.folder if is_here else ""))
         if is_here or not wanted.folder:
             return []
         return [
@@ -87,7 +89,7 @@ class ProcessSession(Session):
 
     def spread(self, standings: Sequence[NetworkNamespace]) -> None:
         """Place future processes in the given network namespaces, round-robin. An empty sequence turns this off."""
-        self._send({"do": "spread", "standings": msgspec.to_builtins(standings)})
+        self.send({"do": "spread", "standings": msgspec.to_builtins(standings)})
         self.apart = bool(standings)
 
     @property
@@ -95,26 +97,31 @@ class ProcessSession(Session):
         return self._process.pid
 
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
-        self._send(encode_start(members, links))
+        self.send(encode_start(members, links))
 
     def respawn_process(self, member: MemberSpec) -> bool:
-        self._send({"do": "start again", "member": msgspec.to_builtins(member)})
+        self.send(encode_start([member], ()) | {"do": "start again"})
         return True
 
     def request_stop(self) -> None:
-        self._send({"do": "signal", "signal": int(STOP)})
+        self.send({"do": "signal", "signal": int(STOP)})
 
     def ask(self) -> None:
-        self._send({"do": "ask"})
+        self.send({"do": "ask"})
 
     def kill(self, member: int | None = None) -> None:
-        self._send({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
+        self.send({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
-        if not self._pipe.ready(timeout_s):
-            return []
+        return [translate(message) for message in self.messages(timeout_s)]
+
+    def fileno(self) -> int:
+        return self._pipe.fileno()
+
+    def messages(self, timeout_s: float = 0.0) -> list[dict[str, Any]]:
+        """Return the fork server's pending messages as they are, waiting up to ``timeout_s`` for the first."""
         try:
-            return [translate(m) for m in self._pipe.read()]
+            return self._pipe.read() if self._pipe.ready(timeout_s) else []
         except Closed:
             raise self._gone() from None
 
@@ -138,7 +145,7 @@ class ProcessSession(Session):
         """Reset the fork server for another run. Return False if it cannot be reused and must be closed."""
         try:
             self.spread(())
-            self._send({"do": "rest"})
+            self.send({"do": "rest"})
             until = time.monotonic() + REST_S
             while (left := until - time.monotonic()) > 0 and self._pipe.ready(left):
                 for message in self._pipe.read():  # other events belong to the previous run
@@ -165,7 +172,7 @@ class ProcessSession(Session):
         """Return the PIDs of any processes that the workers started and left running."""
         return [pid for pid in psutil.pids() if pid != self.pid and session_of(pid) == self.pid]
 
-    def _send(self, command: dict[str, Any]) -> None:
+    def send(self, command: dict[str, Any]) -> None:
         try:
             self._pipe.send(command)
         except Closed:
@@ -222,3 +229,12 @@ def translate(message: dict[str, Any]) -> SessionEvent:
     if kind == "refused":
         raise from_wire(message["error"])
     return Exited(message["member"], message["code"], message["signal"], message["error"])
+
+
+@cache
+def spawner_thread(pid: int) -> ThreadPoolExecutor:
+    """Return the single-thread executor that starts long-lived children. The cache holds one executor per ``pid``.
+
+    Such a child dies when the thread that started it exits, so it must be started from a long-lived thread.
+    """
+    return ThreadPoolExecutor(1, "fork-servers")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import socket
+import time
 import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,11 +13,14 @@ from uuid import UUID
 
 import psutil
 
+from weft.clusters.network_interfaces import is_loopback
 from weft.errors import ConfigError
 from weft.utils.run_origin import Launch
 
 MARK = "TORCHELASTIC_RUN_ID"  # set in every process that torchrun starts
-WHO = "who started it"  # extra key in torchrun_variables(), whose value is srun or mpirun
+WHO = "who started it"  # extra key in torchrun_variables(), whose value is srun, mpirun or PLAIN
+PLAIN = "the launcher"  # one that sets only RANK, WORLD_SIZE and MASTER_ADDR, as Kubernetes operators do
+JOB_ID = "WEFT_JOB_ID"  # lets such a job recognize its own run after a restart
 #: The names of the rank, world size, local rank and local world size variables of each MPI launcher.
 MPI = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
@@ -31,9 +35,9 @@ ALONE = "To train in each process independently, add --cluster local."
 
 
 def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the environment variables that torchrun sets, or their equivalents if srun or mpirun was used.
+    """Return the environment variables that torchrun sets, or their equivalents under another launcher.
 
-    The result is empty if no launcher was used, or if srun or mpirun started only one process.
+    The result is empty if no launcher was used, or if another launcher started only one process.
 
     Raises:
         ConfigError: If the environment does not have enough information to find the other processes.
@@ -46,14 +50,32 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
         if rank in environ and size in environ:
             numbers = (_number(environ, name) for name in (rank, size, local_rank, local_size))
             return _of_mpi(environ, environ.get("PMIX_NAMESPACE") or ancestor_id(rank), *numbers)
-    if "SLURM_PROCID" in environ:
-        return _of_srun(environ)
+    if "SLURM_PROCID" in environ and (of_srun := _of_srun(environ)):
+        return of_srun
+    if "RANK" in environ and environ.get("WORLD_SIZE", "1") != "1":
+        return _of_plain(environ)
     if _number(environ, "PMIX_RANK"):
         raise ConfigError(
             f"PMIX_RANK={environ['PMIX_RANK']} indicates that a launcher started several processes, but the "
             f"environment does not say how many. Launch with torchrun, srun or mpirun. {ALONE}"
         )
     return {}
+
+
+def _of_plain(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Complete RANK, WORLD_SIZE and MASTER_ADDR. Without LOCAL_WORLD_SIZE, each process counts as a host."""
+    rank, size, address = _number(environ, "RANK", -1), _number(environ, "WORLD_SIZE"), environ.get("MASTER_ADDR", "")
+    if not (address and 0 <= rank < size):
+        raise ConfigError(
+            f"RANK and WORLD_SIZE indicate that this is process {environ['RANK']} of {environ['WORLD_SIZE']}, but "
+            f"{'RANK must be a number below WORLD_SIZE' if address else 'MASTER_ADDR does not name the first host'}. "
+            f"Correct the variables. {ALONE}"
+        )
+    local = size if is_loopback(address) else _number(environ, "LOCAL_WORLD_SIZE") or 1
+    local = 1 if size % local else local
+    environ = {"MASTER_PORT": "29500", **environ}
+    job = environ.get(JOB_ID) or time.strftime("%Y%m%d-%H%M%S")
+    return _variables(environ, PLAIN, job, rank, [local] * (size // local), rank // local, address)
 
 
 def _of_mpi(
@@ -102,10 +124,10 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
 def _variables(
     environ: Mapping[str, str], who: str, job: str, rank: int, hosts: Sequence[int], host: int, address: str
 ) -> Mapping[str, str]:
-    """Build torchrun's variables for a process that srun or mpirun started.
+    """Build torchrun's variables for a process that another launcher started.
 
-    ``hosts`` lists the number of processes on each host, and ``host`` is the index of this one. These launchers provide
-    no rendezvous store, so rank 0 hosts one. Its port is derived from the job ID unless MASTER_PORT is set.
+    ``hosts`` lists the number of processes on each host, and ``host`` is the index of this one. Rank 0 listens on the
+    master port, which is derived from the job ID unless MASTER_PORT is set.
     """
     told = {
         "RANK": rank,
@@ -160,7 +182,7 @@ def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) 
         agents: IDs of torchrun's agent processes.
         number: Position of the run among those that this program has started, counting from 1.
     """
-    run_id = environ.get(MARK, "none")
+    run_id = environ.get(MARK) or environ.get(JOB_ID) or "none"
     return Launch(
         agents=tuple(sorted(agents)),
         rendezvous="" if run_id == "none" or _is_random(run_id) else run_id,

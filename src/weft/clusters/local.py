@@ -6,12 +6,10 @@ import importlib.util
 import os
 import threading
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import cache
 
 from weft.clusters.base import Cluster
-from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.fork_server_client import ProcessSession, spawner_thread
 from weft.cost import HIERARCHICAL
 from weft.errors import ConfigError, Incompatible
 
@@ -162,15 +160,6 @@ class WarmSession(ProcessSession):
 
 
 POOLS: list[ForkServerPool] = []  # one per active ``warm`` block, innermost last
-
-
-@cache
-def spawner_thread(pid: int) -> ThreadPoolExecutor:
-    """Return the single-thread executor that starts fork servers. The cache holds one executor per ``pid``.
-
-    A fork server dies when the thread that started it exits, so it must be started from a long-lived thread.
-    """
-    return ThreadPoolExecutor(1, "fork-servers")
 
 
 def surroundings() -> dict[str, str]:

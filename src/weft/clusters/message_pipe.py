@@ -31,10 +31,13 @@ class Pipe:
     def fileno(self) -> int:
         return self.sock.fileno()
 
-    def send(self, message: Any) -> None:
+    def encode(self, message: Any) -> bytes:
         data = self._encode(message)
+        return _LENGTH.pack(len(data)) + data
+
+    def send(self, message: Any) -> None:
         try:
-            self.sock.sendall(_LENGTH.pack(len(data)) + data)
+            self.sock.sendall(self.encode(message))
         except OSError as error:
             raise Closed from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -52,7 +53,7 @@ def outward_address() -> str:
         (name,) = have
     if name is None:
         raise ConfigError(
-            "The master address resolves to a loopback address on this host, which other hosts cannot reach. Choose "
+            "This host knows itself only by a loopback address, which other hosts cannot reach. Choose "
             f"a network interface by setting GLOO_SOCKET_IFNAME ({', '.join(sorted(have)) or 'only lo is available'})."
         )
     return have[name]
@@ -76,3 +77,33 @@ def addresses() -> Mapping[str, str]:
         if name in up
     }
     return {name: address for name, address in found.items() if address}
+
+
+def is_loopback(host: str) -> bool:
+    return host.startswith("127.") or host in ("::1", "localhost")
+
+
+def route_to(host: str) -> str:
+    """Return the address of the interface through which this machine reaches ``host``. Raise OSError if it cannot."""
+    family, kind, _, _, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as probe:
+        probe.connect(target)  # sends nothing: the kernel only chooses the route
+        return str(probe.getsockname()[0])
+
+
+def own_address(known: str, environ: Mapping[str, str] = os.environ) -> str:
+    """Return the address at which the other hosts can reach this one, given an address that is ``known`` to be its own.
+
+    GLOO_SOCKET_IFNAME takes precedence. Instead of a loopback address, that of the default route's interface is used.
+    """
+    if wanted := environ.get("GLOO_SOCKET_IFNAME"):
+        return address_of(wanted)
+    return outward_address() if is_loopback(known) else known
+
+
+def nccl_variables(address: str) -> dict[str, str]:
+    """Return the environment that makes NCCL use the interface with ``address``, unless the user has chosen one."""
+    if is_loopback(address) or "NCCL_SOCKET_IFNAME" in os.environ:
+        return {}
+    names = [name for name, of in psutil.net_if_addrs().items() if any(a.address == address for a in of)]
+    return {"NCCL_SOCKET_IFNAME": f"={names[0]}"} if names else {}

@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from weft.comm.link import DEADLINE_S, Link, Op, SoloLink, Traffic
 from weft.cost import AUTO, HIERARCHICAL, LinkSpeed
@@ -22,9 +22,17 @@ from weft.errors import CommError, DeadlineExceeded, Incompatible
 
 if TYPE_CHECKING:
     import torch
-    from torch._C._distributed_c10d import Store
 
     from weft.comm.collectives import RingLink
+    from weft.comm.tcp import Address, TcpEndpoint
+
+
+class Store(Protocol):
+    """The part of a torch store that the ranks need to find each other. ``get`` raises RuntimeError on a timeout."""
+
+    def set(self, key: str, value: str, /) -> None: ...
+
+    def get(self, key: str, /) -> bytes: ...
 
 
 class HierarchicalLink(Link):
@@ -191,14 +199,16 @@ def join_hosts(
     members: Sequence[int] = (),
     collective: str = AUTO,
     speed: LinkSpeed | None = None,
+    key: str = "",
 ) -> HierarchicalLink:
     """Connect to the other ranks through ``store`` and return this rank's hierarchical link.
 
     Args:
         hosts: Ranks of each host. The first is its leader.
-        address: Address on which this host's leader listens, without authentication.
+        address: Address on which this host's leader listens.
         nbytes: Size of each rank's shared-memory heap.
         members: Process IDs in rank order, for error messages.
+        key: Path of the shared key file. If empty, traffic is neither encrypted nor authenticated.
 
     Raises:
         DeadlineExceeded: If a rank does not join within ``deadline_s``.
@@ -209,7 +219,7 @@ def join_hosts(
     outer = None
     if rank == here[0] and len(hosts) > 1:
         leaders = [ranks[0] for ranks in hosts]
-        chosen: dict[str, Any] = {"members": names, "collective": collective, "speed": speed}
+        chosen: dict[str, Any] = {"members": names, "collective": collective, "speed": speed, "key": key}
         outer = join_by_store(rank, leaders, store, address=address, deadline_s=deadline_s, **chosen)
     return HierarchicalLink(inner, outer, hosts, rank, deadline_s)
 
@@ -226,7 +236,7 @@ def meet_in_memory(
         region = Region.create(len(here), nbytes, fd)
         store.set(key, f"{os.getpid()} {fd} {int(region.crowded)}")
     else:
-        pid, theirs, crowded = _said_by(here[0], key, store, deadline_s, names).split()
+        pid, theirs, crowded = _said_by(names[here[0]], key, store, deadline_s).split()
         fd = os.open(f"/proc/{pid}/fd/{theirs}", os.O_RDWR | os.O_CLOEXEC)
         region = Region.create(len(here), nbytes, fd, crowded == "1")
     try:
@@ -247,33 +257,61 @@ def join_by_store(
     members: Sequence[int] = (),
     collective: str = AUTO,
     speed: LinkSpeed | None = None,
+    key: str = "",
+    port: int = 0,
 ) -> RingLink:
     """Return a TCP link among ``ranks``, which include ``rank``. See ``join_hosts`` for the other arguments."""
     from weft.comm.collectives import RingLink
-    from weft.comm.tcp import TcpEndpoint, listen
 
     names = members or range(max(ranks) + 1)
-    listener = listen(address, insecure=True)  # the session has already checked --insecure
-    store.set(f"leader/{rank}", f"{address} {listener.getsockname()[1]}")
-    addresses: dict[int, Any] = {}
+    group = [names[other] for other in ranks]
+    endpoint = endpoint_by_store(names[rank], group, store, (address, port), deadline_s, key)
+    return RingLink(
+        endpoint, ranks.index(rank), len(ranks), "tcp", deadline_s, members=group, collective=collective, speed=speed
+    )
+
+
+def endpoint_by_store(
+    member: int, group: Sequence[int], store: Store, at: Address, deadline_s: float, key: str, incarnation: int = 0
+) -> TcpEndpoint:
+    """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address."""
+    from weft.comm.tcp import TcpEndpoint, listen
+
+    def address_of(other: int) -> Address:
+        host, port = _said_by(other, f"address/{other}", store, deadline_s).split()
+        return host, int(port)
+
+    listener = listen(*(address_of(member) if incarnation else at), insecure=True)  # the session has checked that
     try:
-        for other in ranks:
-            host, port = _said_by(other, f"leader/{other}", store, deadline_s, names).split()
-            addresses[names[other]] = (host, int(port))
+        store.set(f"address/{member}", f"{at[0]} {listener.getsockname()[1]}")
+        addresses = {other: address_of(other) for other in group}
     except BaseException:
         listener.close()
         raise
-    endpoint = TcpEndpoint(names[rank], listener, addresses, deadline_s)
-    chosen: dict[str, Any] = {"members": list(addresses), "collective": collective, "speed": speed}
-    return RingLink(endpoint, ranks.index(rank), len(ranks), "tcp", deadline_s, **chosen)
+    return TcpEndpoint(member, listener, addresses, deadline_s, incarnation, dials=not incarnation, key=key)
 
 
-def _said_by(rank: int, key: str, store: Store, deadline_s: float, names: Sequence[int]) -> str:
+def torch_store_by_store(rank: int, first: int, store: Store, address: str, deadline_s: float) -> Any:
+    """Return a torch store for Gloo or NCCL. Rank 0, whose process ID is ``first``, hosts it on a free port."""
+    from weft.comm.tcp import listen
+    from weft.comm.torch_distributed import connect_store
+
+    if rank:
+        host, port = _said_by(first, "store", store, deadline_s).split()
+        return connect_store(host, int(port), prefix="weft", deadline_s=deadline_s)
+    listener = listen(address, insecure=True)
+    own = listener.getsockname()[1]
+    hosted = connect_store(address, own, prefix="weft", deadline_s=deadline_s, serve=True, listener=listener)
+    store.set("store", f"{address} {own}")
+    return hosted
+
+
+def _said_by(member: int, key: str, store: Store, deadline_s: float) -> str:
     try:
         return store.get(key).decode()
     except RuntimeError as error:
         raise DeadlineExceeded(
-            f"Rank {names[rank]} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}). Check that it "
+            f"Rank {member} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}). Check that it "
             "is running, or use a longer --deadline.",
-            (names[rank],),
+            (member,),
         ) from error

@@ -12,7 +12,8 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import cast
@@ -32,6 +33,23 @@ def make_key(path: Path, name: str | None = None) -> None:
 
     With a ``name``, the key belongs to one site or server, and its certificate is also written to a .pub file.
     """
+    secret = new_key(name)
+    try:
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(secret)
+        if name:
+            Path(f"{path}{PUBLIC_SUFFIX}").write_bytes(secret[secret.index(b"-----BEGIN CERTIFICATE") :])
+    except FileExistsError:
+        raise ConfigError(
+            f"{path} already exists, and replacing it would lock out everyone who has the old key. Use another name, "
+            "or remove the file."
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"Cannot write {path}: {error.strerror}.") from error
+
+
+def new_key(name: str | None = None) -> bytes:
+    """Return the content of a new key file: a private key, followed by its self-signed certificate."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -61,18 +79,16 @@ def make_key(path: Path, name: str | None = None) -> None:
     secret = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    try:
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(secret + certificate)
-        if name:
-            Path(f"{path}{PUBLIC_SUFFIX}").write_bytes(certificate)
-    except FileExistsError:
-        raise ConfigError(
-            f"{path} already exists, and replacing it would lock out everyone who has the old key. Use another name, "
-            "or remove the file."
-        ) from None
-    except OSError as error:
-        raise ConfigError(f"Cannot write {path}: {error.strerror}.") from error
+    return secret + certificate
+
+
+@contextmanager
+def key_in_memory(key: bytes) -> Iterator[str]:
+    """Yield a path at which this user's processes can read ``key``, without storing it on any disk."""
+    with open(os.memfd_create("weft-key"), "wb", buffering=0) as file:
+        os.fchmod(file.fileno(), 0o600)
+        file.write(key)
+        yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
 
 
 class _PinnedContext(ssl.SSLContext):

@@ -7,11 +7,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from weft.clusters.host_list import parse_hosts
 from weft.clusters.virtual_hosts import why_not
 from weft.comparison.checks import MBIT, add_own_measurements, check_predictions
 from weft.comparison.entries import ALL, parse_entries
 from weft.comparison.folder import make_folder, open_folder, save
 from weft.comparison.goal import parse_target
+from weft.comparison.local import OnHosts
 from weft.comparison.results import Comparison
 from weft.comparison.shaped_network import ShapedNetwork, trial_environment
 from weft.comparison.trials import Request, Trials, Watcher
@@ -19,7 +21,7 @@ from weft.config import COMPARISON_SETTINGS
 from weft.driver import Interrupts
 from weft.driver.task_digest import code_of
 from weft.driver.unknown_arguments import explains_unknown_arguments
-from weft.errors import ConfigError, Interrupted
+from weft.errors import ConfigError, Incompatible, Interrupted
 from weft.machine.resource_limits import usable_cores
 from weft.settings.run_settings import DEFAULTS
 
@@ -35,7 +37,7 @@ def compare(
     patterns: str | Sequence[str] = ALL,
     *,
     task_options: Mapping[str, Any] | None = None,
-    workers: int = WORKERS,
+    workers: int | None = None,
     target: str | None = None,
     seconds: float | None = None,
     examples: int | None = None,
@@ -49,6 +51,8 @@ def compare(
     threads: int = 1,
     deadline_s: float = 60.0,
     network: str | None = None,
+    hosts: str | Sequence[str] = "",
+    insecure: bool = False,
     rounds: int = 0,
     max_slowdown: float | None = None,
     checks: bool = True,
@@ -70,6 +74,7 @@ def compare(
         seconds: The approximate training time of each run.
         examples: The number of examples that each run trains on.
         network: The bandwidth of each worker, such as "100mbit" or "1gbit". By default, it is not limited.
+        hosts: Machines to compare on through ssh, such as "a,b:4". The comparison then measures their real network.
         rounds: The number of runs per pattern. 0 runs up to three rounds, as long as they fit in a minute.
         max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
         checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
@@ -106,6 +111,12 @@ def compare(
             "max_slowdown has no effect when seconds is set, because every pattern then trains for the same time. "
             "Remove one of the two options."
         )
+    if hosts and network is not None:
+        raise Incompatible("network emulates a network on this machine, but hosts uses a real one. Remove one of them.")
+    if insecure and not hosts:
+        raise Incompatible("insecure allows unencrypted traffic between hosts. Add hosts, or remove the option.")
+    slots = parse_hosts(hosts, workers) if hosts else {}
+    workers = sum(slots.values()) if hosts else WORKERS if workers is None else workers
     if workers < 1:
         raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
@@ -116,13 +127,13 @@ def compare(
         )
     name = task if isinstance(task, str) else type(task).__name__
     options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
-    place = trial_environment(network, task, options, workers)
+    place = OnHosts(task, options, slots, insecure) if hosts else trial_environment(network, task, options, workers)
     code = code_of(task)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
     asked = Request(name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown)
     trials = Trials(asked, place, folder, watcher or Watcher(), interrupts)
-    if workers > (cores := int(usable_cores())):
+    if not hosts and workers > (cores := int(usable_cores())):
         trials.warnings.append(
             f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
             "on dedicated machines."
@@ -135,7 +146,7 @@ def compare(
         try:
             trials.run()
             found = add_own_measurements(trials.result(), trials, network)
-            if checks and found.predictions and network is None and workers > 1 and not why_not():
+            if checks and found.predictions and network is None and not hosts and workers > 1 and not why_not():
                 with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
                     found = check_predictions(found, trials, slower)
         except Interrupted as error:

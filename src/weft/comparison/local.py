@@ -1,4 +1,4 @@
-"""Runs the trials of a comparison on this machine. They share one fork server, so torch is imported only once."""
+"""Runs the trials of a comparison. They share one session, so torch is imported only once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from weft.clusters import PRELOAD
+from weft.clusters import PRELOAD, pick_cluster
+from weft.clusters.base import Cluster
+from weft.clusters.host_list import format_hosts
 from weft.clusters.local import Local
 from weft.config import Config
 from weft.driver import Interrupts, RunResult, make_config, start
@@ -25,10 +27,11 @@ class ThisMachine:
     """
 
     network: str = "this machine"
+    hosts: str = ""
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int) -> None:
         self.task, self.task_options, self.workers = task, task_options, workers
-        self.cluster = Local()
+        self.cluster: Cluster = Local()
 
     def __enter__(self) -> Self:
         self.session = self.cluster.open(PRELOAD)
@@ -54,3 +57,27 @@ class ThisMachine:
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
         given = {"partition": "shuffle", "batch": None, **settings}
         return make_config(self.task, pattern, self.cluster, self.task_options, options, workers=self.workers, **given)
+
+
+class OnHosts(ThisMachine):
+    """An environment that runs the trials on real hosts. They share one agent per host."""
+
+    def __init__(
+        self, task: Task | str, task_options: Mapping[str, Any], slots: Mapping[str, int], insecure: bool
+    ) -> None:
+        super().__init__(task, task_options, sum(slots.values()))
+        self.hosts, self.insecure = format_hosts(slots), insecure
+        self.cluster, self.network = pick_cluster("auto", slots), f"the hosts {self.hosts}"
+
+    def __enter__(self) -> Self:
+        config = self._config("allreduce", {}, {})
+        super().__enter__()
+        try:
+            self.session.join({}, config)
+        except BaseException:
+            self.session.close()
+            raise
+        return self
+
+    def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
+        return super()._config(pattern, options, {**settings, "hosts": self.hosts, "insecure": self.insecure})

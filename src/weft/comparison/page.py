@@ -265,6 +265,8 @@ def reproduce_command(found: Comparison, configs: Mapping[str, Mapping[str, Any]
         words += [flag or f"--{name.replace('_', '-')}", _text(value)]
     if found.max_slowdown:
         words += ["--max-slowdown", _text(found.max_slowdown)]
+    if found.hosts:
+        words += ["--hosts", found.hosts]
     if found.asked_network:
         words += ["--network", found.asked_network]
     if found.goal and found.goal.asked:

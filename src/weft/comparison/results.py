@@ -130,6 +130,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     predictions: list[Prediction] = []
     warnings: list[str] = []
     asked_network: str = ""  # the --network value as given
+    hosts: str = ""  # the real hosts that the trials ran on, as --hosts takes them
     code: str = ""  # a digest of the task's source
     max_slowdown: float | None = None
     version: int = 1

@@ -289,6 +289,7 @@ class Trials:
             predictions=predict(rows, self.prepared, goal) if goal is not None else [],
             warnings=[*self.warnings, *self._missed(rows), *self._stopped(rows), *goal_warnings(rows, goal)],
             asked_network=self.asked.network,
+            hosts=self.place.hosts,
             code=self.asked.code,
             max_slowdown=self.asked.max_slowdown,
         )

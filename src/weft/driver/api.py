@@ -6,15 +6,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from weft.clusters import rank_here
+from weft.clusters.agents.versions import versions
 from weft.clusters.base import Cluster, Session
 from weft.codecs.selection import Probe
-from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder
+from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder, TaskRef
 from weft.driver.launch import finished_result, lead_or_follow, resume_with, start, this_launch
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
-from weft.driver.request import make_config, open_cluster
-from weft.driver.resume_request import cluster_to_resume_on, resumed_config
+from weft.driver.request import make_config, make_task_ref, open_cluster
+from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout
 from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.unknown_arguments import explains_unknown_arguments
@@ -59,6 +61,7 @@ def run(
     keep_best: str = "",
     stop_early: str = "",
     restarts: int | None = None,
+    hosts: str | Sequence[str] = "",
     min_workers: int = 1,
     max_workers: int = 0,
     join_at: str = "",
@@ -109,10 +112,11 @@ def run(
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
         restarts: The maximum number of restarts after any failure. None restarts only after a process was killed or
             frozen, for as long as the run makes progress. 0 disables all restarts, including those of servers.
+        hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
         join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
-        key: A key file from ``weft key`` that joining workers must have.
+        key: A key file from ``weft key``, which encrypts and authenticates traffic between hosts.
         attack: The Byzantine attack to simulate, for testing robust aggregation.
         attackers: The number of attackers. They are the last workers or clients.
         trace: Record a timeline of every process in trace.json.
@@ -168,6 +172,7 @@ def resume(
     pattern_options: Mapping[str, Any] | None = None,
     cluster: str | None = None,
     workers: int | None = None,
+    hosts: str | Sequence[str] | None = None,
     balance: str | None = None,
     link: str | None = None,
     port: int | None = None,
@@ -225,9 +230,11 @@ def resume(
     }
     settings["faults"] = [f.to_dict() for f in faults]
     check_not_imported()
+    if cluster in (None, "auto", "torchrun") and rank_here() and not RunFolder.holds_run(Path(run_dir)):
+        return follow_resume(task, settings, interrupts)
     folder = RunFolder.open(run_dir)
     saved = folder.config()
-    place = cluster_to_resume_on(saved, cluster)
+    place = cluster_to_resume_on(saved, cluster, hosts)
     launch = this_launch(place.agents)
     if (result := finished_result(folder, launch)) is not None:
         return result
@@ -236,11 +243,22 @@ def resume(
             f"The run in {str(run_dir)!r} was started with a task instance, which is not saved. Resume it with "
             "weft.resume(run_dir, task=...)."
         )
-    config, notes = resumed_config(saved, place, task, pattern, pattern_options or {}, settings)
+    settings |= resumed_layout(saved, place, settings)
+    config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings)
     with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
         result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task=task is not None)
         audience.show_result(result.as_json())
         return result
+
+
+def follow_resume(task: Task | None, settings: Mapping[str, Any], interrupts: Interrupts | None) -> RunResult:
+    """Act as an agent of a resumed run, on a host that does not have its folder."""
+    own = {name: settings[name] for name in ("deadline_s", "insecure", "key") if name in settings}
+    ref = TaskRef(name="") if task is None else make_task_ref(task, {})
+    config = Config(task=ref, pattern="", cluster="torchrun", **own)
+    this_launch()  # keeps this program's runs numbered as on the first host
+    with open_cluster(config) as session:
+        return lead_or_follow(config, session, versions(), NotImplemented, RunResult, interrupts)
 
 
 def explain(config: Config, session: Session, observer: Observer) -> Plan:

@@ -180,7 +180,7 @@ def lead_or_follow(
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
     try:
-        if session.join(request, config.deadline_s, config.insecure):
+        if session.join(request, config):
             result = lead(interrupts)
             session.finish({"result": msgspec.to_builtins(result)})
             return result
@@ -211,7 +211,7 @@ def train(
     with exported(config, folder, observer) as observers:
         if config.checkpoint_copy:
             check_copy(config, folder, resumes)
-        found = find_checkpoint(session, folder, config, observers) if resumes else None
+        found = find_checkpoint(session.local, folder, config, observers) if resumes else None
         prepared = prepare(config, session, observers, folder, found, notes)
         if prepared.config.check_equivalence and not resumes:
             prepared = dataclasses.replace(

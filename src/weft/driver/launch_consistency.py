@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-import platform
 import sys
 from importlib.machinery import PathFinder
-from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
 
+from weft.clusters.agents.versions import digest_of, versions
 from weft.config import Config, TaskRef
-from weft.version import __version__
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
@@ -29,10 +26,8 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
         "run-dir": run_dir or "the default",
         "task": config.task.name,
         "task options": repr(config.task.options),
-        "task source": _digest([path] if (path := _source(config.task)) else []),
-        "weft": f"{__version__}, code {_digest(sorted(Path(__file__).parents[1].rglob('*.py')))}",
-        "torch": version("torch"),
-        "python": platform.python_version(),
+        "task source": digest_of([path] if (path := _source(config.task)) else []),
+        **versions(),
     }
 
 
@@ -58,13 +53,3 @@ def _find(module: str) -> Path | None:
             return None
         path = list(spec.submodule_search_locations or ())
     return Path(spec.origin) if spec and spec.origin else None
-
-
-def _digest(paths: list[Path]) -> str:
-    found = hashlib.sha256()
-    for path in paths:
-        try:
-            found.update(path.name.encode() + b"\0" + path.read_bytes() + b"\0")
-        except OSError:
-            return "cannot be read"
-    return found.hexdigest()[:12] if paths else "not found"

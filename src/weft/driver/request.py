@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from weft import tasks
-from weft.clusters import PRELOAD, pick_cluster
+from weft.clusters import HOSTS, PRELOAD, WITH_AGENTS, pick_cluster
 from weft.clusters.base import Cluster, Session
+from weft.clusters.host_list import format_hosts, parse_hosts
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef
 from weft.data.partition import parse as parse_partitioner
@@ -49,20 +50,36 @@ def make_config(
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
     settings |= saving_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
-    place = pick_cluster(cluster)
+    place = pick_cluster(cluster, settings.get("hosts"))
+    settings |= layout(place, workers, settings.get("hosts"))
     config = Config(
         task=make_task_ref(task, task_options),
         batch=batch or 0,
         pattern=name,
         pattern_options=options,
         cluster=place.name,
-        workers=place.world(workers),
         **settings,
     )
-    config = with_elastic_defaults(config)
+    config = with_elastic_defaults(with_server_hosts(config))
     validation.check(config)
     check_trackers(config)
     return config
+
+
+def layout(place: Cluster, workers: int | None, hosts: str | Sequence[str] | None) -> dict[str, Any]:
+    """Return the settings ``workers`` and ``hosts``, as ``Config`` stores them."""
+    if place.name != HOSTS:
+        return {"workers": place.world(workers), "hosts": ""}
+    slots = parse_hosts(hosts or "", workers)
+    return {"workers": sum(slots.values()), "hosts": format_hosts(slots)}
+
+
+def with_server_hosts(config: Config) -> Config:
+    """Return ``config`` with one server for each host that has no workers, unless the user has set ``servers``."""
+    count = list(parse_hosts(config.hosts).values()).count(0) if config.hosts else 0
+    if not count or not hasattr(registry.PATTERNS[config.pattern], "servers"):
+        return config
+    return msgspec.structs.replace(config, pattern_options={"servers": count, **config.pattern_options})
 
 
 def saving_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -112,9 +129,9 @@ def make_probe_config(
 ) -> Config:
     """Build the config for `weft probe`, which times an all-reduce of the task's gradients.
 
-    Without a task, 25 MB of data is used instead. The number of workers defaults to 2, except under torchrun.
+    Without a task, 25 MB of data is used instead. The number of workers defaults to 2, except on several hosts.
     """
-    if workers is None and cluster.name != "torchrun":
+    if workers is None and cluster.name not in WITH_AGENTS:
         workers = 2
     if task is None and task_options:
         raise ConfigError(
@@ -125,8 +142,7 @@ def make_probe_config(
         pattern="allreduce",
         pattern_options={"compress": AUTO},
         cluster=cluster.name,
-        workers=cluster.world(workers),
-        **settings,
+        **settings | layout(cluster, workers, settings.get("hosts")),
     )
     validation.check(config)
     return config
@@ -175,4 +191,4 @@ def unknown_task(name: str) -> NoReturn:
 
 
 def open_cluster(config: Config, cluster: Cluster | str = "") -> Session:
-    return pick_cluster(cluster or config.cluster).open(PRELOAD)
+    return pick_cluster(cluster or config.cluster, config.hosts).open(PRELOAD)

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from weft import cost
-from weft.clusters import pick_cluster, under_torchrun
+from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver import validation
-from weft.driver.request import make_task_ref, name_pattern, saving_settings, with_elastic_defaults
+from weft.driver.request import layout, make_task_ref, name_pattern, saving_settings, with_elastic_defaults
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -22,26 +22,33 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 
-def cluster_to_resume_on(config: Config, cluster: str | None) -> Cluster:
+def cluster_to_resume_on(config: Config, cluster: str | None, hosts: object = None) -> Cluster:
     """Return the cluster on which to resume a run.
 
     An explicit ``cluster`` takes precedence. Otherwise, the run's original cluster is used, unless the run was started
     or is being resumed under torchrun. In that case, the cluster is detected from the environment.
     """
-    if cluster is None and (config.cluster == "torchrun" or under_torchrun()):
-        return pick_cluster("auto")
-    return pick_cluster(cluster or config.cluster)
+    if cluster is None and (config.cluster == "torchrun" or under_torchrun() or hosts is not None):
+        return pick_cluster("auto", hosts)
+    return pick_cluster(cluster or config.cluster, hosts)
+
+
+def resumed_layout(config: Config, place: Cluster, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings ``workers`` and ``hosts`` for resuming on ``place``. A run that has shrunk grows again."""
+    if place.name in WITH_AGENTS or "workers" in settings:
+        return layout(place, settings.get("workers"), settings.get("hosts", config.hosts))
+    return {"hosts": ""}
 
 
 def resumed_config(
     config: Config,
-    place: Cluster,
+    cluster: str,
     task: Task | None,
     pattern: Pattern | str | None,
     pattern_options: Mapping[str, Any],
     settings: Mapping[str, Any],
 ) -> tuple[Config, list[str]]:
-    """Return the config for resuming on the cluster ``place``, and notes for the plan.
+    """Return the config for resuming on ``cluster``, and notes for the plan.
 
     ``settings`` holds the config fields that the user has changed.
     """
@@ -56,9 +63,7 @@ def resumed_config(
         notes.append(
             f"balance: local batches are equal from now on, because {config.pattern} does not support balancing"
         )
-    if place.name == "torchrun" or "workers" in changed:
-        changed["workers"] = place.world(changed.get("workers"))
-    if "cluster" in changed and place.name != config.cluster:
+    if cluster != config.cluster and ("cluster" in changed or HOSTS in (cluster, config.cluster)):
         changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
     if changed.get("workers") == 1:  # reset the settings that require several workers
         changed = {"link": "auto", "balance": "none", "collective": cost.AUTO} | changed
@@ -68,7 +73,7 @@ def resumed_config(
         changed.setdefault("collective", cost.AUTO)
     if task is not None:
         changed["task"] = make_task_ref(task, {})
-    config = with_elastic_defaults(msgspec.structs.replace(config, **changed | {"cluster": place.name}))
+    config = with_elastic_defaults(msgspec.structs.replace(config, **changed | {"cluster": cluster}))
     validation.check(config)
     check_trackers(config)
     return config, notes

@@ -29,10 +29,11 @@ def call(
     """Run ``entry`` in one temporary worker and return its reply. Raise an error if the worker fails."""
     ask = WorkerCall(session, lambda output: observer.on_output(output.member, output.text))
     ended = ask(entry, payload)
+    where = failure_of(ended, who).where
     if ended.error is not None:
-        error = errors.from_wire(ended.error)
+        error = errors.from_wire(ended.error | {"message": f"On {ended.host}: " * bool(where) + ended.error["message"]})
         if not hasattr(errors, ended.error["kind"]):
-            raise TaskError(f"The task failed {doing}:\n{for_user(ended.error['traceback']).rstrip()}")
+            raise TaskError(f"The task failed{where} {doing}:\n{for_user(ended.error['traceback']).rstrip()}")
         raise error
     if ended.failed:
         failure = failure_of(ended, who)
@@ -83,7 +84,7 @@ def call_all(
     if failures:
         failure = root_cause(failures)
         raise MemberFailed(
-            f"Worker {failure.member} failed {doing}: {failure.cause}",
+            f"Worker {failure.member}{failure.where} failed {doing}: {failure.cause}",
             member=failure.member,
             cause=failure.cause,
             traceback=for_user(failure.traceback),
@@ -105,4 +106,6 @@ def failure_of(event: Exited, role: str) -> Failure:
         error.get("message", ""),
         error.get("traceback", ""),
         tuple(error.get("ranks", ())),
+        host=event.host,
+        lost=event.lost,
     )

@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 
 from weft.aggregate.combine import ATTACK_NAMES
+from weft.clusters import WITH_AGENTS
 from weft.comm.tls import context_of
 from weft.config import Config
 from weft.cost import AUTO, COLLECTIVES, HIERARCHICAL, MESSAGE_TRANSPORTS
@@ -118,16 +119,18 @@ def check(config: Config) -> None:
         )
     if config.device == "cuda" and config.link in ("shm", "tcp", "inproc", HIERARCHICAL):
         raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
-    if config.cluster == "torchrun" and config.restarts:
-        raise Incompatible(
-            f"restarts={config.restarts} is not supported under torchrun, which handles restarts itself. Use torchrun "
-            f"--max-restarts {config.restarts} instead. The run then resumes from its latest checkpoint."
-        )
-    if config.insecure and config.cluster != "torchrun" and not config.join_at:
+    if config.insecure and config.cluster not in WITH_AGENTS and not config.join_at:
         raise Incompatible(
             f"--insecure allows unencrypted traffic between hosts, but the cluster {config.cluster!r} runs on a "
             "single host. Remove the option."
         )
+    if config.hosts and not config.task.target and config.task.pickled:
+        raise Incompatible(
+            "A task instance cannot be used with hosts, because Weft sends no pickles over a network. Pass the task as "
+            '"path/to/file.py:MyTask", and its arguments as task_options.'
+        )
+    if config.key:
+        context_of(config.key, server_side=True)
     _check_elastic(config)
     if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
@@ -155,9 +158,9 @@ def _check_elastic(config: Config) -> None:
     """Validate the settings that let workers join a run."""
     is_elastic = registry.PATTERNS[config.pattern].capabilities.is_elastic
     if not config.max_workers:
-        can_shrink = not is_elastic and config.cluster == "local" and config.min_workers <= config.workers
-        has_minimum = config.min_workers > 1 and not can_shrink
-        for name, value in (("min-workers", has_minimum), ("join-at", config.join_at), ("key", config.key)):
+        can_shrink = config.cluster in WITH_AGENTS or (config.cluster == "local" and not is_elastic)
+        has_minimum = config.min_workers > (config.workers if can_shrink else 1)
+        for name, value in (("min-workers", has_minimum), ("join-at", config.join_at)):
             if value:
                 raise Incompatible(
                     f"--{name} applies only to a run that workers can join. Add --max-workers N, or remove the option."
@@ -181,10 +184,6 @@ def _check_elastic(config: Config) -> None:
                 "--max-workers."
             )
     join_address(config.join_at)
-    if config.key and config.insecure:
-        raise Incompatible(f"key={config.key!r} enables encryption, but --insecure disables it. Use only one of them.")
-    if config.key:
-        context_of(config.key, server_side=True)
 
 
 def join_address(text: str) -> tuple[str, int]:

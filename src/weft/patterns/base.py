@@ -55,6 +55,7 @@ class Role:
         entry: The "module:function" path of a generator function that takes a Context and yields SafePoints.
         does: A short description for the plan.
         tolerated: Whether training continues when a process of this role dies, as long as another one remains.
+        replicas: The number of consecutive processes that hold the same state, and so belong on different hosts.
         auto_restart: Whether a killed process is restarted. Unless ``tolerated`` is set, the whole run restarts.
         imports: The modules that the entry function imports when it is called.
     """
@@ -65,6 +66,7 @@ class Role:
     does: str
     tolerated: bool = False
     auto_restart: bool = False
+    replicas: int = 1
     imports: tuple[str, ...] = ()
 
     @property

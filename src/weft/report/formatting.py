@@ -56,9 +56,13 @@ def format_share(share: float) -> str:
 
 def format_resize(values: Mapping[str, Any]) -> str:
     """Describe the values of a "resized" event."""
-    return " ".join(
-        [f"resized from {values['before']} to {values['workers']} workers: {values['reason']}.", *values["notes"]]
+    before, workers = values["before"], values["workers"]
+    what = (
+        f"resized from {before} to {workers} worker{'s' * (workers != 1)}"
+        if before != workers
+        else "moved the processes"
     )
+    return " ".join([f"{what}: {values['reason']}.", *values["notes"]])
 
 
 def format_view(values: Mapping[str, Any]) -> str:

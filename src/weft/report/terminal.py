@@ -237,6 +237,8 @@ class LiveView:
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "recovered":
                 return Text(f"step {step}: recovered in {format_seconds(values['seconds'])}")
+            case "copied":
+                return Text(f"If this host is lost, continue on {values['host']} with: {values['command']}")
             case "resized":
                 return Text(f"step {step}: {format_resize(values)}", "bold yellow")
             case "open":

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import threading
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from weft.errors import CheckpointError
@@ -24,16 +26,17 @@ from weft.resilience.checkpoint_folder import (
     wrong_files,
 )
 from weft.resilience.disk import writing
-from weft.resilience.snapshots import Slot, Snapshot, SnapshotPart
+from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart
 from weft.serialization.bounded_json import decode_json
 
 CHUNK_BYTES = 4 << 20
+_ONE_AT_A_TIME = threading.Lock()  # ``begin`` removes the other staging folders of this process
 
 
 def write_snapshot(slot: Slot, snapshot: Snapshot, root: Path, keep: int) -> Saved:
     """Add checksums to a snapshot, and publish it as a checkpoint in ``root``. The caller must have locked ``slot``."""
     begun = time.perf_counter()
-    with _staging(root, snapshot.step) as staging:
+    with _ONE_AT_A_TIME, _staging(root, snapshot.step) as staging:
         parts = [_write_part(slot, part, staging / file_of(part.name)) for part in snapshot.parts]
         manifest = Manifest(step=snapshot.step, world=snapshot.world, meta=snapshot.meta, parts=parts)
         return replace(publish(staging, manifest, keep, snapshot.spare), seconds=time.perf_counter() - begun)
@@ -44,7 +47,7 @@ def _write_part(slot: Slot, part: SnapshotPart, path: Path) -> Part:
 
     def transfer(count: int) -> bytes:
         nonlocal offset
-        data = os.pread(slot.fd, count, offset)
+        data = slot.read(count, offset)
         offset += len(data)
         file.write(data)
         return data
@@ -68,6 +71,28 @@ def _checksums(header: bytes, read: Callable[[int], bytes]) -> dict[str, int]:
             for at in range(first, end, CHUNK_BYTES):
                 result[name] = zlib.crc32(read(min(CHUNK_BYTES, end - at)), result[name])
     return result
+
+
+def stage_checkpoint(path: Path, slot: Slot, sequence: int, spare: Collection[int] = ()) -> None:
+    """Verify a checkpoint, and put it into an empty slot as a snapshot."""
+    manifest, parts, offset = verified_manifest(path), [], DATA_OFFSET
+    for part in manifest.parts:
+        with (path / part.file).open("rb") as file:
+            slot.write(offset, iter(partial(file.read, CHUNK_BYTES), b""))
+        parts.append(SnapshotPart(part.name, offset, part.header_bytes, part.bytes, part.state))
+        offset += part.bytes
+    slot.commit(
+        Snapshot(step=manifest.step, world=manifest.world, meta=manifest.meta, parts=parts, spare=[*spare]), sequence
+    )
+
+
+def copy_snapshot(source: Slot, snapshot: Snapshot, target: Slot, sequence: int) -> None:
+    """Copy the snapshot of the locked slot ``source`` into an empty slot."""
+    end = max(part.offset + part.bytes for part in snapshot.parts)
+    target.write(
+        DATA_OFFSET, (source.read(min(CHUNK_BYTES, end - at), at) for at in range(DATA_OFFSET, end, CHUNK_BYTES))
+    )
+    target.commit(snapshot, sequence)
 
 
 def verified_manifest(path: Path) -> Manifest:

@@ -30,6 +30,8 @@ class Failure:
     traceback: str = ""
     blames: tuple[int, ...] = ()
     is_frozen: bool = False  # it stayed suspended, so the launcher killed it
+    host: str = ""  # its host's name, in a run on several
+    lost: str = ""  # why that host no longer counts as reachable, if that is the failure
 
     @property
     def is_secondary(self) -> bool:
@@ -51,9 +53,16 @@ class Failure:
         return self.is_secondary or not self.kind or self.is_out_of_memory
 
     @property
+    def where(self) -> str:
+        """Words that name the host, unless there is only one or ``cause`` names it."""
+        return f" on {self.host}" if self.host and not self.lost else ""
+
+    @property
     def cause(self) -> str:
         if self.kind:
             return f"{self.kind}: {self.message or ('out of memory' * self.is_out_of_memory)}"
+        if self.lost:
+            return f"its host {self.host} was lost ({self.lost})"
         if self.is_frozen:
             return "frozen (its process was suspended), so it was killed"
         if self.signal:
@@ -187,6 +196,6 @@ def decide(
         return Decision("end", "")
     if restarts is None and len(stalled) >= GIVE_UP_AFTER:
         return Decision("end", f"the run failed {len(stalled)} times without making progress")
-    if restarts is None and can_shrink and stalled.count(failure.member) >= SHRINK_AFTER:
+    if restarts is None and can_shrink and not failure.lost and stalled.count(failure.member) >= SHRINK_AFTER:
         return Decision("shrink", f"{who} failed {stalled.count(failure.member)} times without making progress")
     return Decision("restart", f"{who}: {failure.cause}")

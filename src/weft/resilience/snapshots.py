@@ -12,8 +12,10 @@ import contextlib
 import fcntl
 import os
 import struct
+import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -57,21 +59,28 @@ class Slot:
     def lock(self, exclusive: bool, timeout_s: float = 0.0) -> bool:
         """Lock the slot for writing or for reading until it is closed. Return False if that takes too long."""
         until = time.monotonic() + timeout_s
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(self.fd, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
-                return True
+        while not self.try_lock(exclusive):
             if time.monotonic() >= until:
                 return False
             time.sleep(LOCK_POLL_S)
+        return True
+
+    def try_lock(self, exclusive: bool) -> bool:
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(self.fd, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+            return True
+        return False
+
+    def read(self, count: int, offset: int) -> bytes:
+        return os.pread(self.fd, count, offset)
 
     def record(self) -> Snapshot | None:
         """Return the record of the snapshot in this slot, or None if it has no complete one."""
         sequence, offset, length = self._header()
-        return msgspec.json.decode(os.pread(self.fd, length, offset), type=Snapshot) if sequence else None
+        return msgspec.json.decode(self.read(length, offset), type=Snapshot) if sequence else None
 
     def clear(self) -> None:
-        os.pwrite(self.fd, HEADER.pack(0, 0, 0), 0)
+        self.write(0, [HEADER.pack(0, 0, 0)])
 
     def write(self, offset: int, buffers: Iterable[bytes | memoryview]) -> None:
         for each in buffers:
@@ -90,16 +99,19 @@ class Slot:
         data = msgspec.json.encode(snapshot)  # MessagePack cannot hold the 128-bit integers of NumPy's generators
         offset = max(part.offset + part.bytes for part in snapshot.parts)
         self.write(offset, [data])
-        os.pwrite(self.fd, HEADER.pack(sequence, offset, len(data)), 0)
+        self.write(0, [HEADER.pack(sequence, offset, len(data))])
 
     def _header(self) -> tuple[int, ...]:
-        return HEADER.unpack(os.pread(self.fd, HEADER.size, 0).ljust(HEADER.size, b"\0"))
+        return HEADER.unpack(self.read(HEADER.size, 0).ljust(HEADER.size, b"\0"))
 
 
 @contextlib.contextmanager
-def create_slots() -> Iterator[list[str]]:
-    """Create the two slots, and yield their paths. They use memory only once they are written."""
-    fds = [os.memfd_create("weft-snapshot") for _ in range(2)]
+def create_slots(folder: Path | None = None) -> Iterator[list[str]]:
+    """Create the two slots, and yield their paths. They use memory only once they are written.
+
+    With a ``folder``, they are unnamed files on that folder's disk instead.
+    """
+    fds = [os.memfd_create("weft-snapshot") if folder is None else _unnamed_file(folder) for _ in range(2)]
     try:
         yield [f"/proc/{os.getpid()}/fd/{fd}" for fd in fds]
     finally:
@@ -107,9 +119,30 @@ def create_slots() -> Iterator[list[str]]:
             os.close(fd)
 
 
+def _unnamed_file(folder: Path) -> int:
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return os.dup(file.fileno())
+
+
 @contextlib.contextmanager
-def open_slots(paths: Sequence[str]) -> Iterator[list[Slot]]:
+def open_slots(paths: Sequence[str], open_slot: Callable[[str], Slot] = Slot) -> Iterator[list[Slot]]:
     """Yield the slots, oldest first."""
     with contextlib.ExitStack() as stack:
-        slots = [stack.enter_context(contextlib.closing(Slot(path))) for path in paths]
+        slots = [stack.enter_context(contextlib.closing(open_slot(path))) for path in paths]
         yield sorted(slots, key=lambda slot: slot.sequence)
+
+
+def claim_slot(slots: Sequence[Slot], timeout_s: float) -> str:
+    """Lock and clear a slot for writing, and return its path, or "" if readers hold them for more than ``timeout_s``.
+
+    This is the older slot, unless that one is being read and so holds a complete snapshot to fall back on.
+    """
+    until = time.monotonic() + timeout_s
+    while True:
+        for slot in slots if timeout_s and slots[0].sequence else slots[:1]:
+            if slot.try_lock(exclusive=True):
+                slot.clear()
+                return slot.path
+        if time.monotonic() >= until:
+            return ""
+        time.sleep(LOCK_POLL_S)

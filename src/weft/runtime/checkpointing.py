@@ -13,6 +13,8 @@ from typing import Any, cast
 import msgspec
 
 from weft import events
+from weft.clusters.agents.gateway import GatewayClient
+from weft.clusters.agents.remote_storage import RemoteSlot
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.config import CHECKPOINTS, COMMON_PART, part_of
 from weft.driver.supervision.job import AttemptStart, Job
@@ -24,10 +26,10 @@ from weft.patterns.context import Resume, SafePoint
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.in_memory import EncodedParts, load_snapshot
 from weft.resilience.checkpoint.state import encode_meta
-from weft.resilience.checkpoint_copies import is_disk_error
+from weft.resilience.checkpoint_copies import is_disk_error, write_snapshot
 from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
-from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart, open_slots
+from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart, claim_slot, open_slots
 from weft.runtime.reporter import Reporter
 
 Parts = Mapping[str, checkpoint.State]
@@ -43,10 +45,22 @@ def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
     return registry.build(meta["pattern"], meta["pattern_options"])
 
 
+def open_slot(job: Job, path: str) -> Slot:
+    if not job.gateway:
+        return Slot(path)
+    call = GatewayClient(job.gateway)
+    return RemoteSlot(call, job.slots.index(path), path, on_close=call.close)
+
+
 def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
     """Load this rank's state from the job's snapshot or checkpoint, which may be of any pattern and world size."""
     path, config = Path(job.resume_from), job.config
-    load = partial(load_snapshot, job.resume_from) if job.resume_from in job.slots else partial(checkpoint.load, path)
+    load, slot = partial(checkpoint.load, path), job.resume_from if job.resume_from in job.slots else ""
+    if job.is_spread and not slot:  # a respawned process is given the latest checkpoint, which was a snapshot first
+        with open_slots(job.slots, partial(open_slot, job)) as slots:
+            slot = slots[-1].path
+    if slot:
+        load = partial(load_snapshot, slot, open_slot=partial(open_slot, job))
     manifest = load(only=())
     saved = saving_pattern(path, manifest.meta)
     lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, config.workers)]
@@ -93,8 +107,8 @@ class Saver:
         """
         parts, known = point.parts(), self._describe(point, scores, also_kept)
         error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
-        if error is None or not is_last:
-            return error is None
+        if error is None or not is_last or self.job.is_spread:
+            return error is None or is_last
         if not self._save_to_memory(point, link, parts, known, is_required=True):
             raise error
         return True
@@ -130,12 +144,19 @@ class Saver:
     ) -> CheckpointError | None:
         """Write a checkpoint, and return the error if the disk failed. Other errors are raised."""
         root, begun = Path(self.job.run_dir) / CHECKPOINTS, time.perf_counter()
-        known = known | {"keep": self.job.config.keep}
+        keep, saved = self.job.config.keep, None
+
+        def publish(slot: Slot, snapshot: Snapshot) -> None:
+            nonlocal saved
+            saved = slot.publish(keep) if isinstance(slot, RemoteSlot) else write_snapshot(slot, snapshot, root, keep)
+
         try:
-            if point.joint:
-                saved = save_jointly(root, parts, link, known, share_outcome)
-            else:
-                saved = checkpoint.save(root, parts, **known) if self.reporter.leads else None
+            if self.job.is_spread:
+                self._save_to_memory(point, link, parts, known, share_outcome, publish)
+            elif point.joint:
+                saved = save_jointly(root, parts, link, known | {"keep": keep}, share_outcome)
+            elif self.reporter.leads:
+                saved = checkpoint.save(root, parts, **known, keep=keep)
         except CheckpointError as error:
             if not is_disk_error(error):
                 self.reporter.send("warning", text=error.message)
@@ -150,40 +171,55 @@ class Saver:
         return None
 
     def _save_to_memory(
-        self, point: SafePoint, link: Link, parts: Parts, known: dict[str, Any], is_required: bool = False
+        self,
+        point: SafePoint,
+        link: Link,
+        parts: Parts,
+        known: dict[str, Any],
+        is_required: bool = False,
+        publish: Callable[[Slot, Snapshot], None] | None = None,
     ) -> bool:
-        """Write a snapshot to the older slot. Return False if the launcher is still reading that slot, or it failed."""
-        leads = self.reporter.leads
-        if not (point.joint or leads) or not self.job.saving.in_memory:
+        """Write a snapshot. Return False if the launcher is still reading the slots, or if writing failed.
+
+        The leader then passes the snapshot to ``publish``. If that is given, a failure raises CheckpointError.
+        """
+        job, leads = self.job, self.reporter.leads
+        if not (point.joint or leads) or not (job.saving.in_memory or publish):
             return False
         link, encoded = link if point.joint else SoloLink(), EncodedParts(parts)
         with contextlib.ExitStack() as stack:
             path, sequence, problem = "", 0, ""
             try:
                 if leads:
-                    older, newer = stack.enter_context(open_slots(self.job.slots))
-                    if older.lock(exclusive=True, timeout_s=self.job.config.deadline_s / 2 * is_required):
-                        older.clear()
-                        path, sequence = older.path, newer.sequence + 1
+                    slots = stack.enter_context(open_slots(job.slots, partial(open_slot, job)))
+                    sequence = slots[-1].sequence + 1
+                    path = claim_slot(slots, job.config.deadline_s / 2 if is_required or publish else 0)
             except OSError as error:
                 problem = str(error.strerror)
             offers = all_gather_object(link, [path, encoded.nbytes])
             written: list[SnapshotPart] = []
             try:
-                if path := offers[0][0]:
-                    slot = stack.enter_context(contextlib.closing(Slot(path)))
+                if path := "".join(offered for offered, _ in offers):
+                    slot = stack.enter_context(contextlib.closing(open_slot(job, path)))
                     written = encoded.write(slot, DATA_OFFSET + sum(nbytes for _, nbytes in offers[: link.rank]))
             except OSError as error:
                 problem = str(error.strerror)
             replies = all_gather_object(link, [problem, written]) if point.joint else [[problem, written]]
-            if problem := next((str(text) for text, _ in replies if text), ""):
+            problem = next((str(text) for text, _ in replies if text), "")
+            if publish and (problem or not path):
+                text = f"Cannot hand the state of step {point.version} to the launcher: {problem or 'it is busy'}."
+                raise CheckpointError(text) from (None if is_required else OSError())
+            if problem:
                 self._stop_using_memory(problem)
             elif leads and path:
-                everything = msgspec.convert(
-                    [part for _, own in replies for part in own], list[SnapshotPart], from_attributes=True
-                )
+                everything = [part for _, own in replies for part in own]
                 described = known | {"meta": encode_meta(known["meta"]), "is_required": is_required}
-                slot.commit(Snapshot(parts=everything, **described), sequence)
+                snapshot = Snapshot(
+                    parts=msgspec.convert(everything, list[SnapshotPart], from_attributes=True), **described
+                )
+                slot.commit(snapshot, sequence)
+                if publish:
+                    publish(slot, snapshot)
             return bool(path) and not problem
 
     def _stop_using_memory(self, why: str) -> None:

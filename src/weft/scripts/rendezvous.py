@@ -12,7 +12,7 @@ import torch
 
 from weft.clusters import under_torchrun
 from weft.clusters.launchers import torchrun_variables
-from weft.clusters.torchrun import TorchrunEnv
+from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.hierarchical import join_by_store, join_hosts, meet_in_memory
 from weft.comm.link import Link, SoloLink, timeout_error
 from weft.comm.shm import supported

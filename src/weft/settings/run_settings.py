@@ -84,6 +84,11 @@ SETTINGS: dict[str, Setting] = {
         "Maximum number of restarts after any failure, including an exception in the task.",
         "restart when a process is killed or frozen",
     ),
+    "hosts": Setting(
+        "Train on these machines through ssh, as in a,b:4 for one worker on a and four on b. @FILE reads them from a "
+        "file. A host with :0 runs only parameter servers.",
+        metavar="NAMES",
+    ),
     "min_workers": Setting(
         "The fewest workers to continue with. With --max-workers, the run waits for others to join."
     ),
@@ -94,7 +99,7 @@ SETTINGS: dict[str, Setting] = {
         metavar="HOST[:PORT]",
     ),
     "key": Setting(
-        "With --max-workers, a key file from `weft key`. Workers need it to join, and traffic is encrypted.",
+        "A key file from `weft key` that encrypts and authenticates traffic between hosts. --hosts creates its own.",
         metavar="FILE",
     ),
     "attack": Setting(
@@ -109,7 +114,7 @@ SETTINGS: dict[str, Setting] = {
         "Experiment trackers to log to, separated by commas: wandb, mlflow, tensorboard, or none.", metavar="NAMES"
     ),
     "metrics_port": Setting("Serve Prometheus metrics on this loopback port. 0 picks a free port, and -1 disables it."),
-    "insecure": Setting("Under torchrun or with --join-at, allow unencrypted, unauthenticated traffic between hosts."),
+    "insecure": Setting("Allow unencrypted, unauthenticated traffic between hosts, which Gloo and NCCL need."),
     "check_equivalence": Setting(
         "First compare the gradients of K steps with a single process, and do not train if they differ.",
         f"off; {CHECKED_STEPS} if K is omitted",

@@ -280,17 +280,21 @@ def has_nccl() -> bool:
     return torch.distributed.is_nccl_available()
 
 
-def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve: bool = False) -> Store:
+def connect_store(
+    host: str, port: int, *, prefix: str, deadline_s: float, serve: bool = False, listener: socket.socket | None = None
+) -> Store:
     """Connect to the TCPStore at ``host:port``, or host it if ``serve``. Raise DeadlineExceeded on failure.
 
-    A store hosted at 127.0.0.1 listens only on loopback, but any other listens on all interfaces. The store is neither
+    Without a ``listener``, a store that is not hosted at 127.0.0.1 listens on all interfaces. The store is neither
     encrypted nor authenticated, so anyone who can reach the port can read and write it.
     """
     import torch.distributed
 
     dist: Any = torch.distributed  # the type stubs omit the stores
     try:
-        own = {"master_listen_fd": socket.create_server((host, port)).detach()} if serve and host == "127.0.0.1" else {}
+        if serve and listener is None and host == "127.0.0.1":
+            listener = socket.create_server((host, port))
+        own = {"master_listen_fd": listener.detach()} if listener else {}
         store = dist.TCPStore(
             host,
             port,

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters import pick_transport
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.codecs.selection import Choice, ExchangeOption, LinkRow, Probe, choose
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
@@ -22,6 +21,8 @@ from weft.comm.link_benchmark import HEAP_BYTES
 from weft.config import Config, Measurements
 from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
 from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.placement import place_processes
+from weft.driver.planning.transport import pick_transport
 from weft.driver.temporary_workers import call_all
 from weft.errors import ConfigError
 from weft.patterns import registry
@@ -278,12 +279,13 @@ def survey(config: Config, session: Session, observer: Observer, say: Callable[[
             "more, or start more processes."
         )
     alone = not (config.task.target or config.task.pickled)
+    place_processes(config, session)
     say("the task" if not alone else "the device")
     entry = "weft.runtime.benchmark:report_default_facts" if alone else "weft.runtime.main:learn_facts"
     config, facts = learn_facts(session, observer, config, entry, run_dir="")
     if alone:
         config = msgspec.structs.replace(config, steps=1, batch=config.workers)
-    transport, _ = pick_transport(config.cluster, config.link, config.workers, facts.device)
+    transport, _ = pick_transport(config, session, config.workers, facts.device)
     hosts = hosts_of(range(config.workers), session.hosts) if transport == HIERARCHICAL else ()
     link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.device, hosts=hosts)
     pattern = registry.build(config.pattern, config.pattern_options)

@@ -31,7 +31,7 @@ def learn_facts(
         reply = call(session, observer, entry, job)
         completed = msgspec.convert(reply["config"], Config, strict=False)
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
-        facts = msgspec.structs.replace(facts, between_hosts=len(hosts) > 1 or session.apart, hosts=hosts)
+        facts = msgspec.structs.replace(facts, between_hosts=session.spans_hosts or session.apart, hosts=hosts)
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):
             return completed, facts
@@ -46,7 +46,7 @@ def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: l
         observer,
         "weft.runtime.benchmark:report_gpus",
         {"config": msgspec.to_builtins(config), "hosts": hosts},
-        [LinkSpec("gloo", config.workers, config.deadline_s)],
+        [LinkSpec("tcp", config.workers, config.deadline_s)],
         lambda told: found.extend(told["gpus"]),
         "while looking for its GPU",
     )

@@ -34,7 +34,7 @@ def shortage_of(
     """
     if facts.device != "cpu":
         return None
-    here = -(-config.workers // max(1, len(hosts)))
+    here = len(hosts[0]) if hosts else config.workers  # the free memory is that of the first host
     return memory_shortage(
         memory_of(pattern, facts, config, transport), here, facts.memory_left, pattern.capabilities.splits_model
     )

@@ -19,6 +19,7 @@ from weft.driver.planning.equivalence_result import Equivalence
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, memory_of, shortage_of
+from weft.driver.planning.placement import place_processes
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.planning.saving import Saving, choose_saving
 from weft.driver.planning.schedule_trial import decide, pays
@@ -62,11 +63,12 @@ def prepare(
         notes: Extra notes for the plan.
     """
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
+    placed, unplaced = place_processes(config, session)
     config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
     notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes) if found else (notes, [])
     shown = observer.choices if isinstance(observer, Observers) else {}
-    prepared = plan(choices, shown, [*notes, *choices.notes, *session.notes], warnings)
+    prepared = plan(choices, shown, [*notes, *choices.notes, *placed], [*warnings, *unplaced])
     observer.on_plan(prepared.plan)
     if folder is None:  # otherwise the supervisor reports and logs them
         for text in prepared.warnings:

@@ -52,15 +52,15 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     writers = len({recovery.writer_for(rank) for rank in range(config.workers)})
     nbytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
     nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
-    is_local = config.cluster == "local"  # only then does the launcher outlive the workers and share their host
-    in_memory = is_local and (not facts.memory_left or used_bytes + 2 * nbytes <= facts.memory_left)
+    has_launcher = config.cluster != "inprocess"  # which outlives the workers
+    in_memory = has_launcher and (not facts.memory_left or used_bytes + 2 * nbytes <= facts.memory_left)
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, nbytes)
     period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
     every = max(MIN_SAVE_EVERY, total_steps // 10)
     every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
     # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
-    if not (is_local and recovery.takes_snapshots and longest >= total_steps) or config.faults:
+    if not (has_launcher and recovery.takes_snapshots and longest >= total_steps) or config.faults:
         return Saving(every, False, in_memory, nbytes)
     # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
     return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, nbytes)

@@ -6,11 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from weft import cost
-from weft.clusters import pick_transport
+from weft.clusters import pick_cluster
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver import validation
+from weft.errors import Incompatible
 from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 
@@ -42,7 +44,7 @@ class TransportChoice:
                 frames=group.frames,
                 host=validation.join_address(config.join_at)[0],
                 insecure=config.insecure,
-                key=config.key if group.frames else "",
+                key=config.key,
                 open_from=max(group.members) + 1 if config.max_workers and group.frames else None,
                 port=config.port if group.name == WORLD else 0,
                 device=facts.device,
@@ -56,10 +58,45 @@ class TransportChoice:
         ]
 
 
+def pick_transport(
+    config: Config, session: Session, world: int, device: str, by_frames: bool = False
+) -> tuple[str, str]:
+    """Return the transport that connects ``world`` processes, and the reason for choosing it.
+
+    ``by_frames`` is True if they need an ``Endpoint``. Raises Incompatible if the requested transport cannot work.
+    """
+    place = pick_cluster(config.cluster)
+    transport, why = (config.link, "requested") if config.link != cost.AUTO else place.default_transport(world, device)
+    place.check(transport)
+    if session.apart and config.link == cost.AUTO and world > 1:
+        return "gloo", "workers communicate over a network"
+    if not isinstance(session, AgentSession):
+        return transport, why
+    if config.link == cost.AUTO and transport == "tcp" and not by_frames:
+        from weft.comm.shm import supported
+
+        is_torchrun = config.cluster == "torchrun"
+        if len(session.hosts) < world and (session.spans_hosts or not is_torchrun) and supported() is None:
+            transport, why = cost.HIERARCHICAL, "shared memory within a host, tcp between hosts"
+        elif is_torchrun and not config.key:
+            transport, why = "gloo", "processes started by an external launcher"
+    if transport in ("shm", "inproc"):
+        raise Incompatible(
+            f"--link {transport} is not supported for processes that may be on several hosts. Omit the option, or use "
+            "--link tcp, --link hierarchical, --link gloo or --link nccl (on GPUs)."
+        )
+    if transport in ("gloo", "nccl") and session.spans_hosts and not config.insecure:
+        raise Incompatible(
+            f"The link {transport} ({why}) does not encrypt or authenticate its traffic between hosts. If you trust "
+            "the network, add --insecure. Weft's own transports support only CPUs."
+        )
+    return transport, why
+
+
 def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Session) -> TransportChoice:
     processes = len(enumerate_processes(pattern.roles(config.workers)))
-    transport, why = pick_transport(config.cluster, config.link, processes, facts.device, session.apart)
     comes_and_goes = any(group.frames for group in pattern.groups(facts, config.workers))
+    transport, why = pick_transport(config, session, processes, facts.device, comes_and_goes)
     if comes_and_goes and config.link == cost.AUTO:
         transport = cost.endpoint_transport(transport)
         why = "workers may leave during the run"

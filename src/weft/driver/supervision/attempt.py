@@ -82,7 +82,8 @@ class Attempt:
             saving=prepared.saving,
             slots=run.saver.slots,
             pause_at=run.pause_at,
-            resume_from=found.path if found else "",
+            is_spread=run.saver.is_spread,
+            resume_from=run.saver.stage(found.path) if found else "",
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [
@@ -174,7 +175,7 @@ class Attempt:
         """
         log, member = self.run.log, failure.member
         came_later = member >= len(self.members) or member == self.restarts.coming
-        if not self.failures.spares(failure, self.can_lose(failure.role), came_later):
+        if not self.failures.spares(failure, self.can_lose(failure.role) and not failure.lost, came_later):
             return
         log.tell("left", member=member, role=failure.role, cause=failure.cause)
         limit = self.run.limit
@@ -229,7 +230,7 @@ class Attempt:
         """Ask the workers to save and stop if the run can have another number of them."""
         if (resizer := self.run.resizer) is not None:
             resizer.poll()
-            if resizer.size != self.job.config.workers:
+            if resizer.is_due(self.job.config.workers) and not self.failures:
                 self.stop_to_restart()
 
     def stop_to_restart(self) -> None:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
+from weft.clusters.agents.session import AgentSession
+from weft.clusters.base import Session
 from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
 from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.host_copy import HostCopy
 from weft.driver.supervision.run_copy import update_copy
 from weft.driver.supervision.run_log import RunLog
 from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
-from weft.resilience.checkpoint_copies import verified_manifest, write_snapshot
+from weft.resilience.checkpoint_copies import stage_checkpoint, verified_manifest, write_snapshot
 from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
@@ -30,13 +34,23 @@ class BackgroundSaver(contextlib.ExitStack):
 
     Attributes:
         slots: The paths of the snapshot slots, or an empty list if the run takes no snapshots.
+        is_spread: Whether the processes may be on other hosts, where they cannot use the run folder.
         failures: The number of failures so far, which shortens the interval between writes.
     """
 
-    def __init__(self, prepared: Prepared, folder: RunFolder, log: RunLog) -> None:
+    def __init__(self, prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> None:
         super().__init__()
         self.config, self.folder, self.log, self.failures = prepared.config, folder, log, 0
-        self.slots = self.enter_context(create_slots()) if prepared.config.cluster == "local" else []
+        self.is_spread = isinstance(session, AgentSession)
+        on_disk = folder.path if self.is_spread and not prepared.saving.in_memory else None
+        self.slots = self.enter_context(create_slots(on_disk)) if prepared.config.cluster != "inprocess" else []
+        self._news = deque[tuple[str, dict[str, str]]]()
+        if isinstance(session, AgentSession):
+            self.enter_context(session.serving(self.slots, folder))
+            if not getattr(prepared.pattern, "privacy", None):  # a copy would not know the budget that is spent later
+                self._news = self.enter_context(
+                    contextlib.closing(HostCopy(session, prepared, folder, self.slots))
+                ).news
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
         self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
@@ -52,6 +66,9 @@ class BackgroundSaver(contextlib.ExitStack):
 
     def poll(self) -> Saved | None:
         """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
+        while self._news:
+            kind, values = self._news.popleft()
+            self.log.tell(kind, **values)
         if self._job is not None and not self._job.done():
             return None
         saved = self._collect()
@@ -109,6 +126,16 @@ class BackgroundSaver(contextlib.ExitStack):
         if skipped:
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
+
+    def stage(self, path: str) -> str:
+        """Return a path from which every process can load the snapshot or checkpoint at ``path``."""
+        if path in self.slots or not self.is_spread:
+            return path
+        with writing(self.folder.path), open_slots(self.slots) as (older, newer):
+            older.lock(exclusive=True, timeout_s=self.config.deadline_s)
+            older.clear()
+            stage_checkpoint(Path(path), older, newer.sequence + 1)
+            return older.path
 
     def _newest_snapshot(self) -> tuple[str, Snapshot | None]:
         with open_slots(self.slots) as slots:

@@ -135,7 +135,7 @@ def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
     """Return the error that ends the run. ``reason`` explains why it is not restarted, and may be empty."""
     first, hang = failed.culprit, failed.hang
-    lines = [f"{first.role.capitalize()} {first.member} failed after step {step}: {first.cause}"]
+    lines = [f"{first.role.capitalize()} {first.member}{first.where} failed after step {step}: {first.cause}"]
     if hang is not None:
         lines.append(f"{hang.line()}.")
     if echoes := fold([f for f in failed.all if f.member != first.member]):

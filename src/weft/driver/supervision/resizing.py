@@ -6,8 +6,8 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from weft.clusters import pick_cluster
-from weft.clusters.base import Session
+from weft.clusters.agents.session import AgentSession
+from weft.clusters.base import Session, StopRequested
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import PLAN, Config, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
@@ -17,7 +17,7 @@ from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_a
 from weft.driver.supervision.join_server import EndNotice, Seat, tell
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts
-from weft.driver.validation import join_address
+from weft.driver.validation import MAX_PROCESSES, join_address
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
 from weft.report.exporters import Silent
 from weft.utils.shell_commands import weft_command
@@ -29,7 +29,8 @@ JOIN_WAITS = 60  # a run with too few workers waits this many times --deadline f
 class Resizer:
     """Tracks how many workers a run can have, and plans the run for that number.
 
-    On one host, ``weft join`` adds a seat for as long as it stays connected, and the launcher starts the worker.
+    On one host, ``weft join`` adds a seat for as long as it stays connected, and the launcher starts the worker. On
+    several, the size follows the agents that are connected.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class Resizer:
     ) -> None:
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
+        self.hosts = session if isinstance(session, AgentSession) else None
         self.seats: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
         self._configs: dict[int, Config] = {}
@@ -44,7 +46,11 @@ class Resizer:
 
     @property
     def capacity(self) -> int:
-        return self.own + len(self.seats)
+        return min(self.own + len(self.seats), self.hosts.capacity if self.hosts else MAX_PROCESSES)
+
+    def is_due(self, workers: int) -> bool:
+        """Return True if a run with ``workers`` must be planned again, for another size or for other hosts."""
+        return self.size != workers or bool(self.hosts and self.hosts.change)
 
     @property
     def size(self) -> int:
@@ -80,22 +86,34 @@ class Resizer:
 
     def resized(self, prepared: Prepared, found: NewestCheckpoint | None, interrupts: Interrupts) -> Prepared:
         """Return the run, planned for the current size. If there are too few workers, wait for others to join."""
-        before = prepared.config.workers
-        while (size := self._wait_for_workers(before, interrupts)) != before:
+        before, warned = prepared.config.workers, prepared.warnings
+        while (size := self._wait_for_workers(before, interrupts)) and self.is_due(before):
             config = self._config_for(size)
+            self._why = (self.hosts and self.hosts.change) or self._why
             assert config is not None
             try:
                 prepared = prepare(config, self.session, Silent(), self.folder, found)
             except (ConfigError, DataError, TaskError) as error:
                 self._rejected[size] = error.message
                 self._warn(size)
+                self._mark_unplanned()
                 continue
+            except MemberFailed:
+                if not (self.hosts and self.hosts.change):
+                    raise
+                continue  # another host was lost in the meantime
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
             notes = resume_notes(found, config) if found else []
             self.log.tell("resized", workers=size, before=before, reason=self._why, notes=notes)
-            break
+            for text in [text for text in prepared.warnings if text not in warned]:
+                self.log.tell("warning", text=text)
+            before, warned = size, prepared.warnings
         return prepared
+
+    def _mark_unplanned(self) -> None:
+        if self.hosts:  # the failed plan has replaced the placement
+            self.hosts.change = self._why
 
     def _wait_for_workers(self, current: int, interrupts: Interrupts) -> int:
         if not self.size and self.listener is None:  # no smaller layout works, so try the current one again
@@ -113,7 +131,8 @@ class Resizer:
             if time.monotonic() > until:
                 raise MemberFailed(f"Too few workers joined within {wait_s:g} s. Resume with: {resume}")
             self.log.on_idle()
-            time.sleep(POLL_S)
+            if any(isinstance(event, StopRequested) for event in self.session.poll(POLL_S)):
+                interrupts.count = 1
             self.poll()
         self.log.tell("quorum", present=self.capacity, needed=self.config.min_workers)
         return self.size
@@ -121,11 +140,8 @@ class Resizer:
     def _config_for(self, workers: int) -> Config | None:
         if workers not in self._rejected and workers not in self._configs:
             try:
-                place, settings = (
-                    pick_cluster(self.config.cluster),
-                    {"workers": workers, "check_equivalence": 0, "tolerance": None},
-                )
-                self._configs[workers] = resumed_config(self.config, place, None, None, {}, settings)[0]
+                settings = {"workers": workers, "check_equivalence": 0, "tolerance": None}
+                self._configs[workers] = resumed_config(self.config, self.config.cluster, None, None, {}, settings)[0]
             except ConfigError as error:
                 self._rejected[workers] = error.message
         return None if workers in self._rejected else self._configs[workers]
@@ -138,7 +154,7 @@ class Resizer:
 def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> Iterator[Resizer | None]:
     """Yield a resizer, or None if the pattern has its own way to change size or the cluster has none."""
     config = prepared.config
-    if prepared.pattern.capabilities.is_elastic or config.cluster != "local":
+    if config.cluster == "inprocess" or (prepared.pattern.capabilities.is_elastic and config.cluster == "local"):
         yield None
         return
     listener = JoinListener(join_address(config.join_at), False, config.key) if config.max_workers else None

@@ -28,7 +28,7 @@ class RestartLimit:
 
     def __init__(self, config: Config, roles: Sequence[Role]) -> None:
         self.restarts, self.restarted = config.restarts, 0
-        self.recovers = config.restarts is None and config.cluster == "local" and not config.faults
+        self.recovers = config.restarts is None and config.cluster != "inprocess" and not config.faults
         self.roles = {role.name for role in roles if role.auto_restart}
         self.budget = RestartBudget()
         self._stalled: list[int] = []

@@ -46,7 +46,7 @@ def supervise(
         with (
             open_join_server(prepared) as join_server,
             open_resizer(prepared, folder, session, log) as resizer,
-            BackgroundSaver(prepared, folder, log) as saver,
+            BackgroundSaver(prepared, folder, session, log) as saver,
         ):
             limit = RestartLimit(config, prepared.pattern.roles(config.workers))
             pause_at = pause_step(interrupts.pause_at, prepared, found.step if found else 0)

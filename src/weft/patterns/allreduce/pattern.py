@@ -40,7 +40,12 @@ OVERLAP_TRANSPORTS = ("gloo", "tcp")  # transports that a background thread can 
 #: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
 SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
     "shared_step": {"local": "--link shm", "inprocess": "--cluster local"},
-    "overlap": {"local": "--link tcp", "inprocess": "--cluster local --link tcp", "torchrun": "--link gloo"},
+    "overlap": {
+        "local": "--link tcp",
+        "inprocess": "--cluster local --link tcp",
+        "torchrun": "--link gloo",
+        "hosts": "--link tcp",
+    },
 }
 
 

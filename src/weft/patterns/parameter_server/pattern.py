@@ -120,6 +120,7 @@ class ParameterServer(ParameterServerOptions):
                 "holds and updates a shard of the parameters; one server also coordinates the workers",
                 tolerated=self.replicas > 1,
                 auto_restart=True,
+                replicas=self.replicas,
             ),
         )
 
@@ -145,7 +146,6 @@ class ParameterServer(ParameterServerOptions):
                 )
         for asked, what, cure in (
             (facts.device != "cpu", f"device {facts.device!r}", "Use --device cpu"),
-            (config.cluster == "torchrun", "cluster 'torchrun'", "Use --cluster local"),
             (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "Use --link tcp"),
             (config.collective != AUTO, f"collective {config.collective!r}", "Remove --collective"),
             (config.trace, "--trace", "Remove the option"),

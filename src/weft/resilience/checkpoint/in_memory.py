@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import torch
@@ -40,9 +39,11 @@ class EncodedParts:
         return written
 
 
-def load_snapshot(path: str, only: Collection[str] | None = None) -> Checkpoint:
+def load_snapshot(
+    path: str, only: Collection[str] | None = None, open_slot: Callable[[str], Slot] = Slot
+) -> Checkpoint:
     """Load the snapshot in the slot at ``path``, or ``only`` the named parts."""
-    with contextlib.closing(Slot(path)) as slot:
+    with contextlib.closing(open_slot(path)) as slot:
         if not slot.lock(False, LOCK_S) or (snapshot := slot.record()) is None:
             raise CheckpointError("The snapshot to restart from is no longer available.")
         parts = {part.name: _read(slot, part) for part in snapshot.parts if only is None or part.name in only}
@@ -51,7 +52,7 @@ def load_snapshot(path: str, only: Collection[str] | None = None) -> Checkpoint:
 
 def _read(slot: Slot, part: SnapshotPart) -> State:
     tensors = {}
-    for name, entry in decode_json(os.pread(slot.fd, part.header_bytes, part.offset)[8:]).items():
+    for name, entry in decode_json(slot.read(part.header_bytes, part.offset)[8:]).items():
         if "data_offsets" in entry:
             tensors[name] = torch.empty(entry["shape"], dtype=DTYPE_OF[entry["dtype"]])
             slot.read_into(bytes_of(tensors[name]), part.offset + part.header_bytes + entry["data_offsets"][0])

@@ -1,0 +1,56 @@
+"""The agent that ``--hosts`` starts through ssh. It talks to the launcher over its standard input and output."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+from concurrent.futures import Future
+from typing import Any, cast
+
+from weft.clusters import PRELOAD, network_interfaces
+from weft.clusters.agents.agent import RemoteAgent
+from weft.clusters.agents.channel import Channel, Inbox, StandardStreams
+from weft.clusters.agents.versions import GREETING, versions
+from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.message_pipe import Pipe
+from weft.comm.tls import Stream, key_in_memory
+from weft.errors import MemberFailed
+
+
+def main() -> None:
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit(1))
+    streams, settings = StandardStreams(), Future[dict[str, Any]]()
+    os.write(streams.output, b"\n" + GREETING + json.dumps(versions()).encode() + b"\n")
+
+    def set_up(channel: Channel, op: str, args: dict[str, Any]) -> str:
+        channel.silence_s = args["silence_s"]
+        # The third field is the address at which ssh has reached this host.
+        reached_at = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], "127.0.0.1"][0]
+        address = "127.0.0.1" if args["is_alone"] else network_interfaces.own_address(reached_at)
+        settings.set_result(args | {"address": address})
+        return address
+
+    channel = Channel(Pipe(cast(Stream, streams)), Inbox(), set_up)
+    while not (settings.done() or channel.lost):
+        channel.wait_until_lost(0.01)
+    if channel.lost:
+        return
+    given = settings.result()
+    with contextlib.suppress(OSError):
+        os.chdir(given["folder"])
+    sys.path += given["path"]
+    with (
+        contextlib.suppress(MemberFailed),  # the launcher closes the connection when it is done
+        key_in_memory(given["key"]) as key,
+        ProcessSession(PRELOAD, network_interfaces.nccl_variables(given["address"])) as workers,
+        RemoteAgent(workers, channel, given["address"], key, task=None) as agent,
+    ):
+        agent.serve(lambda: False)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,161 @@
+"""The agent, which starts one host's processes on the launcher's command."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.clusters.agents.channel import Channel
+from weft.clusters.agents.gateway import Call, Gateway
+from weft.clusters.agents.kept_copy import KeptCopy
+from weft.clusters.agents.remote_storage import send_file
+from weft.clusters.fork_server_client import ProcessSession, here
+from weft.config import DATA, SPANS
+from weft.errors import MemberFailed, WeftError
+from weft.machine.descriptors import wait_ready
+from weft.utils.run_origin import ProcessEnvironment
+from weft.utils.safe_text import escape_controls
+
+WAKE_S = 0.5  # the interval at which an agent checks for a stop signal
+
+
+class Agent(contextlib.ExitStack):
+    """Passes the launcher's commands to a fork server, after filling in the values that depend on the host.
+
+    Args:
+        call: Calls the launcher.
+        address: The address at which the other hosts reach this one.
+        key: The path of the run's key file on this host, if there is one.
+    """
+
+    def __init__(self, workers: ProcessSession, call: Call, address: str, key: str) -> None:
+        super().__init__()
+        self.workers, self.call, self.address, self.key = workers, call, address, key
+        self.gateway = self.enter_context(contextlib.closing(Gateway(call)))
+
+    def obey(self, command: dict[str, Any]) -> None:
+        for link in command.get("links", ()):
+            link.update(host=self.address, key=self.key, gateway=self.gateway.name)
+        self.workers.send(command)
+
+
+class RemoteAgent(Agent):
+    """An agent in another process than the launcher.
+
+    Args:
+        task: This process's own reference to the task, if it has one. Otherwise, the launcher's is used.
+    """
+
+    def __init__(
+        self, workers: ProcessSession, channel: Channel, address: str, key: str, task: dict[str, Any] | None
+    ) -> None:
+        super().__init__(workers, channel.call, address, key)
+        self.channel, self.task = channel, task
+        self.copy: KeptCopy | None = None
+        self._source = b""  # of the launcher's task file
+        self._advice = ""  # on how to continue without the launcher
+        self.callback(channel.inbox.close)
+        self.callback(channel.close)
+        self.callback(self._release_copy)
+        channel.handle = self._handle
+
+    @cached_property
+    def scratch(self) -> Path:
+        """A temporary folder that stands in for the run folder."""
+        return Path(self.enter_context(tempfile.TemporaryDirectory(prefix="weft-agent-")))
+
+    def serve(self, stop_asked: Callable[[], bool]) -> dict[str, Any]:
+        """Obey the launcher until it sends the run's outcome, and return that. Raise MemberFailed if it is lost."""
+        has_asked = False
+        while True:
+            wait_ready([self.workers, self.channel.inbox], WAKE_S)
+            if stop_asked() and not has_asked:
+                has_asked = True
+                self.channel.send({"event": "stop"})
+            for message in self.workers.messages():
+                if message["event"] == "exited":
+                    self._send_spans(message["member"])
+                self.channel.send(message)
+            for _, command in self.channel.inbox.take():
+                if command is None:
+                    self.workers.abort()
+                    raise MemberFailed(
+                        f"Stopping, because the first host, which coordinates the run, is lost ({self.channel.lost}). "
+                        f"{self._advice or 'Check its output for the cause.'}",
+                        member=0,
+                    )
+                if command["do"] == "end":
+                    return dict(command["outcome"])
+                self.obey(command)
+
+    def obey(self, command: dict[str, Any]) -> None:
+        if command["do"] == "advice":
+            self._advice = escape_controls(command["text"])
+        elif command["do"] == "surround":
+            wanted = msgspec.convert(command["wanted"], ProcessEnvironment)
+            if command["here"] != here():  # this host was started in a different directory, so keep it
+                wanted = msgspec.structs.replace(wanted, folder="")
+            for note in self.workers.restore_environment(wanted):
+                print(escape_controls(note), file=sys.stderr)
+        else:
+            self._source = command.pop("source", self._source)
+            if indexes := command.pop("indexes", b""):
+                (self.scratch / DATA).write_bytes(indexes)
+            for member in command.get("members", ()):
+                self._localize(member["payload"])
+            super().obey(command)
+
+    def _localize(self, payload: dict[str, Any]) -> None:
+        payload["config"]["task"] = self._task_for(payload["config"]["task"], lambda: self.scratch)
+        if payload.get("run_dir"):
+            payload["run_dir"] = str(self.scratch)
+        if payload.get("slots"):
+            payload["gateway"] = self.gateway.name
+
+    def _task_for(self, task: dict[str, Any], folder: Callable[[], Path]) -> dict[str, Any]:
+        """Return a reference to ``task`` that is valid here. Its file goes into ``folder`` unless this host has it."""
+        place, _, name = task["target"].rpartition(":")
+        if self.task is not None or not place.endswith(".py"):
+            return self.task or task
+        with contextlib.suppress(OSError):
+            if Path(place).read_bytes() == self._source:
+                return task
+        if not (copy := folder() / Path(place).name).exists() or copy.read_bytes() != self._source:
+            copy.write_bytes(self._source)
+        return task | {"target": f"{copy}:{name}"}
+
+    def _send_spans(self, member: int) -> None:
+        for path in self.scratch.glob(f"{SPANS}/*-{member}.*"):
+            with contextlib.suppress(OSError, WeftError):  # the trace then lacks this process
+                send_file(lambda op, **args: self.call(op, client=0, **args), self.scratch, f"{SPANS}/{path.name}")
+            path.unlink()
+
+    def _handle(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:
+        """Answer the launcher's calls, which all concern this host's copy of the run."""
+        if op == "keep":
+            self._release_copy()
+            self.copy = KeptCopy.unless_shared(**args)
+            return str(self.copy.folder.path) if self.copy else ""
+        assert self.copy is not None
+        if op == "release":
+            self.copy.is_wanted = args["is_wanted"]
+            return self._release_copy()
+        if op == "config":
+            folder = self.copy.folder.path
+            self._source = args["source"]
+            return self.copy.write_config(
+                args["config"] | {"task": self._task_for(args["config"]["task"], lambda: folder)}
+            )
+        return self.copy.storage.handle(0, op, args)
+
+    def _release_copy(self) -> None:
+        copy, self.copy = self.copy, None
+        if copy is not None:
+            copy.close()

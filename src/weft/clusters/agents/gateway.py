@@ -1,0 +1,91 @@
+"""How a worker reaches the launcher: through a Unix socket of its own agent, which forwards each call."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import secrets
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from weft.clusters.agents.channel import CALL_S, answer, result_of
+from weft.clusters.message_pipe import Closed, Pipe
+
+Call = Callable[..., Any]  # takes the name of an operation, and its keyword arguments
+
+
+class Gateway:
+    """The agent's side. It adds a ``client`` number to each call, and calls "close" when that client disconnects.
+
+    Attributes:
+        name: The socket's address in the abstract namespace. Only processes of the same user are served.
+    """
+
+    def __init__(self, forward: Call) -> None:
+        self.name, self._forward = f"weft-{secrets.token_hex(8)}", forward
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(f"\0{self.name}")
+        self._listener.listen(socket.SOMAXCONN)
+        threading.Thread(target=self._accept, name="gateway", daemon=True).start()
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)  # ends the wait in accept
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            for client in itertools.count():
+                pipe = Pipe(self._listener.accept()[0])
+                threading.Thread(target=self._serve, args=(pipe, client), name="gateway", daemon=True).start()
+
+    def _serve(self, pipe: Pipe, client: int) -> None:
+        assert isinstance(pipe.sock, socket.socket)
+        _, user, _ = struct.unpack("3i", pipe.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        with contextlib.closing(pipe), contextlib.suppress(Closed):
+            while user == os.getuid():
+                for op, args in pipe.read():
+                    pipe.send(answer(lambda: self._forward(op, client=client, **args)))  # noqa: B023
+        answer(lambda: self._forward("close", client=client))
+
+
+class GatewayClient:
+    """A worker's connection to its agent. Calling it calls the launcher."""
+
+    def __init__(self, name: str) -> None:
+        sock = socket.socket(socket.AF_UNIX)
+        self._pipe, self.close = Pipe(sock), sock.close
+        sock.connect(f"\0{name}")
+        sock.settimeout(CALL_S)
+
+    def __call__(self, op: str, **args: Any) -> Any:
+        try:
+            self._pipe.send([op, args])
+            while not (replies := self._pipe.read()):
+                pass
+        except Closed as error:
+            raise ConnectionError(0, "the connection to this host's agent was closed") from error
+        return result_of(replies[0])
+
+
+class LauncherStore:
+    """The launcher's key-value store, where the processes of a group exchange addresses. It acts like a torch store."""
+
+    def __init__(self, gateway: str, prefix: str, deadline_s: float) -> None:
+        self._gateway, self._prefix, self._deadline_s = gateway, prefix, deadline_s
+
+    def set(self, key: str, value: str) -> None:
+        self._call("set", key, value=value)
+
+    def get(self, key: str) -> bytes:
+        if (value := self._call("get", key, wait_s=self._deadline_s)) is None:
+            raise RuntimeError("it has not published its address")
+        return str(value).encode()
+
+    def _call(self, op: str, key: str, **args: Any) -> Any:
+        with contextlib.closing(GatewayClient(self._gateway)) as call:
+            return call(op, key=f"{self._prefix}/{key}", **args)

@@ -1,0 +1,73 @@
+"""The copy of a run that one agent keeps, so that the run can be resumed if the first host is lost."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.clusters.agents.remote_storage import StorageServer
+from weft.config import Config, RunFolder
+from weft.cost import AUTO
+from weft.errors import RunFolderError, WeftError
+from weft.resilience.checkpoint_copies import write_snapshot
+from weft.resilience.checkpoint_folder import list_checkpoints, step_of
+from weft.resilience.snapshots import create_slots, open_slots
+
+#: The settings of a copy. It resumes on its own host, unless the user names others.
+ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
+ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO}
+
+
+def copies_folder() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "weft" / "copies"
+
+
+class KeptCopy(contextlib.ExitStack):
+    """A run folder with two snapshot slots. Closing it writes the newest snapshot to disk.
+
+    Attributes:
+        is_wanted: Whether to keep the folder after closing. It is removed anyway if it has no checkpoint.
+    """
+
+    def __init__(self, path: Path, in_memory: bool) -> None:
+        super().__init__()
+        self.folder, self.is_wanted, self._keep = RunFolder(path), True, 1
+        if self.folder.result() is not None:
+            raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
+        for each in (self.folder.checkpoints, self.folder.logs):
+            each.mkdir(parents=True, exist_ok=True)
+        self.enter_context(self.folder.locked())
+        self.storage = StorageServer(self.enter_context(create_slots(None if in_memory else path)), self.folder)
+        self.callback(self._finish)
+
+    @classmethod
+    def unless_shared(cls, original: str, run_id: str, in_memory: bool) -> KeptCopy | None:
+        """Start a copy of the run folder ``original``, or return None if this host has that very folder."""
+        with contextlib.suppress(WeftError):
+            if RunFolder(Path(original)).origin().id == run_id:
+                return None
+        digest = hashlib.sha256(f"{original} {run_id}".encode(errors="replace")).hexdigest()[:8]
+        return cls(copies_folder() / f"{Path(original).name[:200]}-{digest}", in_memory)
+
+    def write_config(self, config: dict[str, Any]) -> None:
+        self.folder.write_config(msgspec.convert(config | ON_ONE_HOST, Config, strict=False))
+        self._keep = config["keep"]
+
+    def _finish(self) -> None:
+        self.storage.close()
+        root = self.folder.checkpoints
+        with contextlib.suppress(WeftError, OSError), open_slots(self.storage.slots) as slots:
+            snapshot = slots[-1].record() if self.is_wanted else None
+            if snapshot is not None and snapshot.step > max(map(step_of, list_checkpoints(root)), default=0):
+                write_snapshot(slots[-1], snapshot, root, self._keep)
+        if not (self.is_wanted and list_checkpoints(root)):
+            shutil.rmtree(self.folder.path, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                copies_folder().rmdir()
+                copies_folder().parent.rmdir()

@@ -1,0 +1,63 @@
+"""Parsing of ``--hosts``, as in "a,b:4" or "@FILE"."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from weft.errors import ConfigError
+
+ENTRY = re.compile(r"(?P<name>\w[\w.@-]{0,252})(?:(?::|\s+slots=)(?P<slots>\d{1,4}))?", re.ASCII)
+MAX_FILE_BYTES = 1 << 20
+
+
+def parse_hosts(hosts: str | Sequence[str], workers: int | None = None) -> dict[str, int]:
+    """Return the number of workers on each host.
+
+    Hosts without a number share what is left of ``workers``, or get one worker each if that is None.
+    """
+    text = hosts if isinstance(hosts, str) else ",".join(hosts)
+    text = _read(Path(text[1:]).expanduser()) if text.startswith("@") else text
+    given: dict[str, int | None] = {}
+    for entry in filter(None, map(str.strip, re.split(r"[,\r\n]", text))):
+        if (found := ENTRY.fullmatch(entry)) is None:
+            raise ConfigError(
+                f"The host {entry[:80]!r} is invalid. Write NAME or NAME:WORKERS. A name consists of letters, digits "
+                "and the characters _ . - @, and cannot start with a dash. Set ports and IPv6 addresses in "
+                "~/.ssh/config."
+            )
+        if found["name"].lower() in map(str.lower, given):
+            raise ConfigError(f"The host {found['name']} is listed twice. For two workers, write {found['name']}:2.")
+        given[found["name"]] = int(found["slots"]) if found["slots"] else None
+    return _share(given, workers)
+
+
+def format_hosts(hosts: Mapping[str, int]) -> str:
+    return ",".join(f"{name}:{slots}" for name, slots in hosts.items())
+
+
+def _read(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"Cannot read the list of hosts {str(path)!r}: {error.strerror}.") from error
+    if len(data) > MAX_FILE_BYTES:
+        raise ConfigError(f"{str(path)!r} is larger than 1 MB. Use a file with one host per line.")
+    encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+    return re.sub(r"#[^\r\n]*", "", data.decode(encoding, errors="replace"))
+
+
+def _share(given: Mapping[str, int | None], workers: int | None) -> dict[str, int]:
+    fixed, rest = sum(filter(None, given.values())), [name for name, slots in given.items() if slots is None]
+    if not fixed and not rest:
+        raise ConfigError("--hosts lists no host with a worker. Write, for example, --hosts a,b:4.")
+    left = len(rest) if workers is None else workers - fixed
+    if left < len(rest) or (left and not rest):
+        raise ConfigError(
+            f"workers={workers} conflicts with --hosts, which asks for {'at least ' * bool(rest)}{fixed + len(rest)}. "
+            "Omit --workers, or change the numbers in --hosts."
+        )
+    shares = {name: (left + len(rest) - 1 - k) // len(rest) for k, name in enumerate(rest)}
+    return {name: shares.get(name, slots or 0) for name, slots in given.items()}

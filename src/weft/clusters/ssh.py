@@ -1,0 +1,218 @@
+"""The cluster of ``--hosts``, which starts one agent on each host through the system's ssh client."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import json
+import os
+import shlex
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from weft.clusters import network_interfaces
+from weft.clusters.agents.channel import Channel, silence_for
+from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.versions import GREETING, versions
+from weft.clusters.base import Cluster
+from weft.clusters.fork_server_client import here, spawner_thread
+from weft.clusters.host_list import parse_hosts
+from weft.clusters.message_pipe import Pipe
+from weft.comm.tls import key_in_memory, new_key
+from weft.config import Config
+from weft.errors import ConfigError, WeftError
+from weft.machine.child_processes import die_with_parent
+from weft.utils.run_origin import ProcessEnvironment
+from weft.utils.safe_text import escape_controls
+
+CONNECT_S, START_S, RETRY_S, CLOSE_S = 5, 30.0, 3.0, 5.0
+AT_ONCE = 8  # sshd starts to refuse at 10 unauthenticated connections, which may all pass through one jump host
+REMOTE_PYTHON = "WEFT_REMOTE_PYTHON"
+FORWARDED = ("PYTHONPATH", "PYTHONHASHSEED", "NCCL_", "GLOO_")
+NOT_INSTALLED = "Weft is not installed"
+#: What to do, by a phrase of the error output.
+REMEDIES = {
+    "Host key verification failed": "Run `ssh {name}` once, and verify the host's key",
+    "Permission denied": "Weft cannot enter a password. Set up a key, for example with `ssh-copy-id {name}`",
+    NOT_INSTALLED: f"Install it there, or set {REMOTE_PYTHON} to a Python that has it",
+    "No module named": "Install this version of Weft there, with its dependencies",
+    "": "Check that `ssh {name}` works",
+}
+
+
+def remote_command() -> str:
+    """Return the shell command that runs the agent in the first Python that has Weft."""
+    pythons = [os.environ[REMOTE_PYTHON]] if os.environ.get(REMOTE_PYTHON) else [sys.executable, "python3"]
+    script = (
+        'for python; do "$python" -P -c "import weft.version" 2>/dev/null && '
+        'exec "$python" -P -m weft.clusters.agents; done; '
+        f'echo "{NOT_INSTALLED} (tried: $*)" >&2'
+    )
+    variables = [f"{name}={value}" for name, value in os.environ.items() if name.startswith(FORWARDED)]
+    return shlex.join(["env", *variables, "sh", "-c", script, "sh", *pythons])
+
+
+def resolve(name: str) -> tuple[tuple[str, ...], bool]:
+    """Return where ssh would connect to for the host ``name``, and whether that is simply this machine."""
+    try:
+        shown = subprocess.run(
+            ["ssh", "-G", "--", name], capture_output=True, text=True, errors="replace", timeout=START_S
+        ).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        shown = ""  # connecting reports the problem
+    options = {key: value for key, _, value in (line.partition(" ") for line in shown.splitlines())}
+    host, port = options.get("hostname", name), options.get("port", "22")
+    proxy = options.get("proxyjump") or options.get("proxycommand", "")
+    if not proxy:
+        with contextlib.suppress(OSError, UnicodeError):
+            host = socket.gethostbyname(host)
+    is_own = network_interfaces.is_loopback(host) or host in network_interfaces.addresses().values()
+    is_here = is_own and port == "22" and not proxy and options.get("user") in (None, getpass.getuser())
+    return ("here",) if is_here else (host, port, proxy), is_here
+
+
+class SshProcess:
+    """One ssh client, which runs an agent on the host ``name`` and dies with this process."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self._errors = name, tempfile.TemporaryFile()  # noqa: SIM115
+        self.sock, theirs = socket.socketpair()
+        options = ("BatchMode=yes", f"ConnectTimeout={CONNECT_S}", "RemoteCommand=none", "ClearAllForwardings=yes")
+        command = ["ssh", "-T", *(f"-o{option}" for option in options), "--", name, remote_command()]
+        start = partial(subprocess.Popen, command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=self._errors)
+        with theirs:
+            try:
+                self._process = (
+                    spawner_thread(os.getpid())
+                    .submit(start, start_new_session=True, preexec_fn=partial(die_with_parent, os.getpid()))
+                    .result()
+                )
+            except OSError as error:
+                self.sock.close()
+                self._errors.close()
+                raise ConfigError(f"Cannot run ssh: {error.strerror}. Install an OpenSSH client.") from error
+
+    def greeting(self) -> dict[str, str]:
+        """Return the agent's versions, skipping the login shell's output. Raise ConfigError if it does not start."""
+        until, line = time.monotonic() + START_S, b""
+        with contextlib.suppress(OSError):
+            while (left := until - time.monotonic()) > 0:
+                self.sock.settimeout(left)
+                if not (byte := self.sock.recv(1)):
+                    break
+                if byte == b"\n" and line.startswith(GREETING):
+                    return dict(json.loads(line.removeprefix(GREETING)))
+                line = b"" if byte == b"\n" else (line + byte)[:1024]
+        self._errors.seek(0)
+        lines = self._errors.read(1 << 16).decode(errors="replace").strip().splitlines()
+        said = lines[-1].strip() if lines else f"The agent did not start within {START_S:g} s"
+        remedy = next(remedy for phrase, remedy in REMEDIES.items() if phrase in said)
+        raise ConfigError(f"{escape_controls(said).rstrip('.')}. {remedy.format(name=self.name)}.")
+
+    def end(self, wait_s: float = 0.0) -> None:
+        """Wait for ssh to exit, which it does after the agent, and kill it after ``wait_s``."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(max(0.0, wait_s))
+        self._process.kill()
+        self._process.wait()
+        self._errors.close()
+
+
+class SshSession(AgentSession):
+    """Starts the agents, and keeps trying to start a new one on any host that is lost."""
+
+    def __init__(self, preload: Sequence[str]) -> None:
+        super().__init__(preload)
+        self._clients: dict[int, SshProcess] = {}  # the latest one of each host
+        self._closing = threading.Event()
+        self._setup: dict[str, object] = {}
+
+    def join(self, request: Mapping[str, str], config: Config) -> bool:
+        if self._setup:  # a comparison uses one session for many runs
+            return True
+        hosts, key = parse_hosts(config.hosts), Path(config.key).read_bytes() if config.key else new_key()
+        place = config.task.target.rpartition(":")[0]
+        self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
+        self._setup = {"key": key, "silence_s": self._silence_s, "is_alone": len(hosts) == 1, "folder": here()}
+        self._setup["path"] = [str(Path(place).parent)] if place.endswith(".py") else [here()]  # for the task's imports
+        nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]
+        pool = ThreadPoolExecutor(AT_ONCE, "ssh")
+        self.cleanup.callback(pool.shutdown, cancel_futures=True)
+        seen: dict[tuple[str, ...], str] = {}
+        own = None
+        for node, (target, is_here) in zip(nodes, pool.map(resolve, hosts), strict=True):
+            if seen.setdefault(target, node.name) != node.name:
+                raise ConfigError(f"The hosts {seen[target]} and {node.name} are the same machine. List it only once.")
+            own = node if is_here else own
+        started = {node: pool.submit(self._connect, node) for node in nodes if node is not own}
+        problems = [f"  {node.name}: {error}" for node, each in started.items() if (error := each.exception())]
+        self.nodes = [node for node in started if node.channel is not None]  # so that they are closed in any case
+        if problems:
+            raise ConfigError("\n".join([f"Cannot use {len(problems)} of {len(nodes)} hosts:", *problems]))
+        if own is not None:
+            other = next((each.result() for each in started.values()), None)
+            address = network_interfaces.own_address(network_interfaces.route_to(other)) if other else "127.0.0.1"
+            self._env = network_interfaces.nccl_variables(address)
+            self.add_own_agent(own, address, self.cleanup.enter_context(key_in_memory(key)))
+        self.restore_environment(ProcessEnvironment())
+        return True
+
+    def _connect(self, node: Node) -> str:
+        """Start an agent on the node's host, and return the host's address."""
+        client = self._clients[node.rank] = SshProcess(node.name)
+        try:
+            theirs = client.greeting()
+            if wrong := [
+                f"{name} {theirs.get(name)} (here: {own})"
+                for name, own in self._versions.items()
+                if theirs.get(name) != own
+            ]:
+                raise ConfigError(
+                    f"It has {escape_controls('; '.join(wrong))}. Install the same versions on all hosts."
+                )
+        except ConfigError:
+            client.sock.close()
+            client.end(0 if self._closing.is_set() else 1)
+            raise
+        node.channel = Channel(Pipe(client.sock), self.inbox, self.handle, self._silence_s)
+        return str(node.channel.call("set up", **self._setup))
+
+    def on_lost(self, node: Node) -> None:
+        def reconnect() -> None:
+            while True:
+                self._clients[node.rank].end()
+                if self._closing.wait(RETRY_S):
+                    return
+                with contextlib.suppress(WeftError, OSError):
+                    self._connect(replacement := Node(node.rank, node.host, node.name, node.slots))
+                    return self.inbox.put((replacement, None))
+
+        threading.Thread(target=reconnect, name="ssh", daemon=True).start()
+
+    def close(self) -> None:
+        self._closing.set()
+        connected = {node.rank for node in self.nodes}
+        for node in self.nodes:
+            if node.channel is not None:
+                node.channel.close()
+        until = time.monotonic() + CLOSE_S
+        for rank, client in list(self._clients.items()):
+            client.end(until - time.monotonic() if rank in connected else 0)
+        super().close()
+
+
+class Hosts(Cluster):
+    """The cluster of a run with ``hosts``. That setting lists the machines and their numbers of workers."""
+
+    name = "hosts"
+
+    def open(self, preload: Sequence[str]) -> SshSession:
+        return SshSession(preload)

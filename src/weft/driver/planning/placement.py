@@ -1,0 +1,44 @@
+"""Assigns a run's processes to hosts, and describes the result for the plan."""
+
+from __future__ import annotations
+
+from weft.clusters.agents.session import AgentSession
+from weft.clusters.base import Session
+from weft.config import Config
+from weft.errors import Incompatible
+from weft.patterns import registry
+from weft.patterns.base import enumerate_processes
+from weft.report.formatting import format_members
+
+
+def place_processes(config: Config, session: Session) -> tuple[list[str], list[str]]:
+    """Tell ``session`` which processes the run has. Return notes and warnings for the plan."""
+    if not isinstance(session, AgentSession):
+        return ["The key is not needed, because all processes are on this host."] * bool(
+            config.key and not config.max_workers
+        ), []
+    pattern = registry.build(config.pattern, config.pattern_options)
+    workers, *others = roles = pattern.roles(config.workers)
+    names, warnings = session.place(workers.count, sum(role.count for role in others), max(r.replicas for r in roles))
+    needs_folder = "--check-equivalence" if config.check_equivalence else "Differential privacy"
+    if (config.check_equivalence or getattr(pattern, "privacy", None)) and not session.is_first_worker_here:
+        raise Incompatible(
+            f"{needs_folder} needs the first worker to use the run folder, but that worker would run on {names[0]}. "
+            "Start the command on that host."
+        )
+    on_host: dict[str, dict[str, list[int]]] = {}
+    for (member, role), name in zip(enumerate_processes(roles), names):
+        on_host.setdefault(name, {}).setdefault(role.name, []).append(member)
+    notes = [
+        f"Host {name} runs {' and '.join(format_members(*each) for each in own.items())}."
+        for name, own in on_host.items()
+    ]
+    if session.spans_hosts:
+        is_encrypted = bool(config.key or config.hosts)
+        safety = (
+            "uses TLS" + ", except that of Gloo and NCCL" * config.insecure
+            if is_encrypted
+            else "is neither encrypted nor authenticated (--insecure)"
+        )
+        notes.append(f"Traffic between hosts {safety}.")
+    return notes, warnings
