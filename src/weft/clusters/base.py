@@ -10,7 +10,7 @@ import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
@@ -299,7 +299,7 @@ class Session(ABC):
     def close(self) -> None:
         """Stop all processes and release resources. Safe to call twice."""
 
-    def __enter__(self) -> Session:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc: object) -> None:

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import msgspec
 
-from weft.clusters.agents.gateway import LauncherStore
 from weft.clusters.base import LinkSpec, MemberSpec, ProcessHandle, resolve
+from weft.clusters.gateway import LauncherStore
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState

@@ -19,10 +19,10 @@ from functools import partial
 from pathlib import Path
 
 from weft.clusters import network_interfaces
-from weft.clusters.agents.channel import Channel, silence_for
 from weft.clusters.agents.session import AgentSession, Node
 from weft.clusters.agents.versions import GREETING, versions
 from weft.clusters.base import Cluster
+from weft.clusters.channel import Channel, silence_for
 from weft.clusters.fork_server_client import here, spawner_thread
 from weft.clusters.host_list import parse_hosts
 from weft.clusters.message_pipe import Pipe

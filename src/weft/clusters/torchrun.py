@@ -24,9 +24,9 @@ import msgspec
 
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
-from weft.clusters.agents.channel import Channel, Inbox, silence_for
 from weft.clusters.agents.session import AgentSession, Node
 from weft.clusters.base import Cluster, ProcessHandle, Session, WorkerCall
+from weft.clusters.channel import Channel, Inbox, silence_for
 from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.launchers import MARK, PLAIN, ancestor_id, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Pipe
@@ -162,10 +162,14 @@ class Leader(AgentSession):
 
         thread = threading.Thread(target=accept, name="listener", daemon=True)
         thread.start()
-        self.cleanup.callback(lambda: [stranger.close() for stranger in self._strangers])
+        self.cleanup.callback(self._close_strangers)
         self.cleanup.callback(thread.join, HELLO_S)
         self.cleanup.callback(closing.set)
         self.launched.leader_address(self.local, config.deadline_s, f"{address} {listener.getsockname()[1]}")
+
+    def _close_strangers(self) -> None:
+        for stranger in self._strangers:
+            stranger.close()
 
     def _greet(self, sock: socket.socket, config: Config) -> None:
         self._strangers = [each for each in self._strangers if not each.lost and each.pipe.limit == MAX_HELLO]

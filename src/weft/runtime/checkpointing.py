@@ -13,8 +13,8 @@ from typing import Any, cast
 import msgspec
 
 from weft import events
-from weft.clusters.agents.gateway import GatewayClient
 from weft.clusters.agents.remote_storage import RemoteSlot
+from weft.clusters.gateway import GatewayClient
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.config import CHECKPOINTS, COMMON_PART, part_of
 from weft.driver.supervision.job import AttemptStart, Job

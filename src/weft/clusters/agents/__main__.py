@@ -12,8 +12,8 @@ from typing import Any, cast
 
 from weft.clusters import PRELOAD, network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
-from weft.clusters.agents.channel import Channel, Inbox, StandardStreams
 from weft.clusters.agents.versions import GREETING, versions
+from weft.clusters.channel import Channel, Inbox, StandardStreams
 from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import Stream, key_in_memory

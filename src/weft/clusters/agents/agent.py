@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.agents.channel import Channel
-from weft.clusters.agents.gateway import Call, Gateway
 from weft.clusters.agents.kept_copy import KeptCopy
 from weft.clusters.agents.remote_storage import send_file
+from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ProcessSession, here
+from weft.clusters.gateway import Call, Gateway
 from weft.config import DATA, SPANS
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
@@ -75,7 +75,7 @@ class RemoteAgent(Agent):
         """Obey the launcher until it sends the run's outcome, and return that. Raise MemberFailed if it is lost."""
         has_asked = False
         while True:
-            wait_ready([self.workers, self.channel.inbox], WAKE_S)
+            wait_ready([self.workers.fileno(), self.channel.inbox.fileno()], WAKE_S)
             if stop_asked() and not has_asked:
                 has_asked = True
                 self.channel.send({"event": "stop"})

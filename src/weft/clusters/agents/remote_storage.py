@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from weft.clusters.agents.gateway import Call
+from weft.clusters.gateway import Call
 from weft.config import DATA, EVENTS, ORIGIN, PLAN, SPANS, RunFolder, write_atomically
 from weft.resilience.checkpoint_copies import write_snapshot
 from weft.resilience.checkpoint_folder import Saved

@@ -18,9 +18,9 @@ import msgspec
 
 from weft.clusters.agents import placement
 from weft.clusters.agents.agent import Agent
-from weft.clusters.agents.channel import Channel, Inbox
 from weft.clusters.agents.remote_storage import StorageServer
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Session, SessionEvent, StopRequested
+from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server import STOP, encode_start
 from weft.clusters.fork_server_client import ProcessSession, here, translate
 from weft.config import DATA, RunFolder
@@ -263,7 +263,9 @@ class AgentSession(Session):
             self._agent.obey(command)
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
-        wait_ready([self.inbox, self.local] if self._agent else [self.inbox], 0 if self._lost else timeout_s)
+        wait_ready(
+            [self.inbox.fileno(), *([self.local.fileno()] if self._agent else ())], 0 if self._lost else timeout_s
+        )
         own = [(None, message) for message in self.local.messages()] if self._agent else []
         events: list[SessionEvent] = []
         for sender, message in [*own, *self.inbox.take()]:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from weft.clusters.agents.channel import CALL_S, answer, result_of
+from weft.clusters.channel import CALL_S, answer, result_of
 from weft.clusters.message_pipe import Closed, Pipe
 
 Call = Callable[..., Any]  # takes the name of an operation, and its keyword arguments
