@@ -54,7 +54,7 @@ failed       cause, traceback.
 restarted    attempt, from_step.
 recovered    seconds, from detecting a failure until the first step after the restart.
 resized      workers, before, reason, notes (on any state that is dropped). The run continues with another world size.
-warning      text.
+warning      text. If once is set, the launcher drops the event when it has already logged the same text.
 stopped      reason.
 finished     metrics, seconds.
 """

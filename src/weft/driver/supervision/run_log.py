@@ -30,6 +30,7 @@ class RunLog:
         self._outputs: dict[int, FileIO] = {}
         self._losses = LossAggregator(0)
         self._disk_refused = False
+        self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
 
     def __enter__(self) -> RunLog:
@@ -54,6 +55,10 @@ class RunLog:
         self.on_event(Event(kind=kind, role="driver", step=self.totals.step, values=values))
 
     def on_event(self, event: Event) -> None:
+        if event.kind == "warning":
+            if event.values.get("once") and event.values["text"] in self._warnings:
+                return
+            self._warnings.add(event.values["text"])
         with self._writing():
             self._unwritten.append(event)
             while self._unwritten:
