@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -113,3 +114,21 @@ class Watched(weft.Task):
             optimizer, lambda step: 1.0
         )  # its state is saved: it tells the step
         return self.clock
+
+
+class Mirrored(Watched):
+    """Trains on root/a with the mirror root/b, and deletes root/a after ``delete_at`` steps."""
+
+    def __init__(self, root: str, delete_at: int = -1) -> None:
+        super().__init__("", root)
+        self.root, self.delete_at = Path(root), delete_at
+
+    def data(self) -> tuple[Any, Any]:
+        shards = Shards(self.root / "a/s*", mirrors=self.root / "b", buffer_mb=16 * 32 / (1 << 20))
+        shards.batch_transform = lambda rows: rows[:, 0]
+        return shards, TensorDataset(torch.arange(20))
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        if self.clock is not None and self.clock.last_epoch == self.delete_at:
+            shutil.rmtree(self.root / "a", ignore_errors=True)
+        return super().loss(model, batch)

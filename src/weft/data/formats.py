@@ -56,6 +56,7 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     counts: list[int]  # (parts,)
     content: Content | None = None
     table: dict[str, Any] = {}
+    checksums: str | None = None  # with mirrors, 8 hex digits per block, which take the place of ``mtime_ns``
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -64,6 +65,9 @@ class Scan(msgspec.Struct, frozen=True):
     counts: list[int]
     content: Content | None = None  # how to decode the file into the text that ``cuts`` refers to
     table: dict[str, Any] = {}  # other JSON-serializable details that ``read`` needs
+
+    def entry(self, path: str, size: int, mtime_ns: int, checksums: str | None = None) -> FileIndex:
+        return FileIndex(path, size, mtime_ns, self.cuts, self.counts, self.content, self.table, checksums)
 
 
 class Block(Protocol):
@@ -75,7 +79,8 @@ class Block(Protocol):
 class Format(ABC):
     """Base class for scanning and reading one kind of file.
 
-    The caller opens the files. Invalid content raises a ``DataError`` that names the file.
+    The caller opens the files. Invalid content raises a ``DataError`` that names the file. With mirrors, the file
+    that ``plain`` and ``read`` receive has no file descriptor.
     """
 
     name: ClassVar[str]

@@ -8,9 +8,12 @@ a reader that caches that many parts loads each part once per epoch.
 from __future__ import annotations
 
 import glob
+import io
 import os
+import warnings
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -18,7 +21,8 @@ from typing import Any, BinaryIO
 import msgspec
 import numpy as np
 
-from weft.data.formats import BY_SUFFIX, Block, FileIndex, Format
+from weft.data.formats import BY_SUFFIX, Block, FileIndex, Format, Scan
+from weft.data.mirrors import Locations, MirroredFile, Paths, Warn, as_list, scan_copies
 from weft.data.partition import Indices
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO
@@ -45,6 +49,10 @@ class Index(msgspec.Struct, frozen=True):
     @property
     def num_records(self) -> int:
         return sum(sum(file.counts) for file in self.files)
+
+    @property
+    def has_checksums(self) -> bool:
+        return self.files[0].checksums is not None
 
     def shards(self) -> list[list[int]]:
         """Return the part indices of each shard. Parts are numbered consecutively across all files."""
@@ -76,6 +84,9 @@ class Shards:
 
     Args:
         paths: A file, a glob, or an iterable of them.
+        mirrors: Other copies of the dataset, which are read when a file is missing, unreadable or corrupt. Each is a
+            copy of the deepest folder that contains all ``paths``. Pass that folder, or the same glob or file list in
+            it. The scan reads every copy in full, to compare them.
         format: A format from ``weft.data.formats``. By default, it is chosen by the suffix, such as ``.npy``, ``.csv``,
             ``.parquet``, ``.txt`` or ``.jsonl``.
         transform: Function that turns one record into an example. The task's ``collate`` batches the examples.
@@ -96,13 +107,15 @@ class Shards:
 
     Example:
         >>> corpus = Shards("corpus/*.npy")
+        >>> mirrored = Shards("/ssd/corpus/*.npy", mirrors=["/nfs/corpus"])
         >>> clicks = Shards("clicks-*.parquet", batch_transform=lambda columns: (features(columns), columns["clicked"]))
     """
 
     def __init__(
         self,
-        paths: str | Path | Iterable[str | Path],
+        paths: Paths,
         *,
+        mirrors: str | Path | Iterable[Paths] | None = None,
         format: Format | None = None,
         transform: Callable[[Any], Any] | None = None,
         batch_transform: Callable[[Any], Any] | None = None,
@@ -121,10 +134,11 @@ class Shards:
             raise ConfigError(f"Shards: split={split} is invalid. Use 1 (one shard per file) or more.")
         if not buffer_mb > 0:
             raise ConfigError(f"Shards: buffer_mb={buffer_mb} is invalid. Use a positive number of megabytes.")
-        given = [paths] if isinstance(paths, (str, Path)) else list(paths)
-        if not given:
+        self.paths = as_list(paths)
+        if not self.paths:
             raise ConfigError("Shards: no paths were given. Pass a file, a glob, or a list of them.")
-        self.paths = [os.fspath(path) for path in given]
+        others = [mirrors] if isinstance(mirrors, (str, Path)) else list(mirrors or ())
+        self.locations = Locations(self.paths, others) if others else None
         self.format, self.transform, self.batch_transform = format, transform, batch_transform
         self.split, self.buffer_bytes = split, int(buffer_mb * MB)
         said = {
@@ -144,55 +158,61 @@ class Shards:
         """Expand ``paths`` into a list of files.
 
         Returns:
-            The absolute paths, sorted within each glob.
+            The absolute paths, sorted within each glob. They include the files that exist only in a mirror.
 
         Raises:
             DataError: If a glob matches no file, or if a file is listed twice.
         """
         found: list[str] = []
-        for path in self.paths:
-            is_glob = glob.has_magic(path) and not os.path.exists(path)
-            some = sorted(filter(os.path.isfile, glob.glob(path, recursive=True))) if is_glob else [path]
+        for number, path in enumerate(self.paths):
+            if self.locations:
+                some = self.locations.expand(number)
+            else:
+                is_glob = glob.has_magic(path) and not os.path.exists(path)
+                some = sorted(filter(os.path.isfile, glob.glob(path, recursive=True))) if is_glob else [path]
             if not some:
+                also = f", nor in {' or '.join(self.locations.roots[1:])}" if self.locations else ""
                 raise DataError(
-                    f"No file matches {path!r} (working directory: {os.getcwd()}). Fix the glob, or create the files."
+                    f"No file matches {path!r} (working directory: {os.getcwd()}){also}. Fix the glob, or create the "
+                    "files."
                 )
             found += [os.path.abspath(one) for one in some]
-        if len(set(found)) < len(found):
-            twice = next(path for path in found if found.count(path) > 1)
+        every = [copy for path in found for copy in self._copies(path)]  # a recursive glob may reach into a mirror
+        if len(set(every)) < len(every):
+            twice = next(path for path in every if every.count(path) > 1)
             raise DataError(
                 f"{twice} is listed twice among the shards, so its records would be duplicated. List it only once."
             )
         return found
 
-    def scan(self) -> Index:
+    def scan(self, warn: Warn = warnings.warn) -> Index:
         """Scan the files to count their records and validate their content, without loading them fully into memory.
+
+        Args:
+            warn: Function that receives a warning for each damaged copy of a mirrored file.
 
         Returns:
             An index of the files and their parts.
 
         Raises:
-            DataError: If a file is unreadable or invalid, the schemas differ, or there are no records.
+            DataError: If a file is unreadable or invalid, the schemas or mirrors differ, or there are no records.
             ConfigError: If an option does not apply to the files.
 
         Example:
             >>> num_records = Shards("corpus/*.npy").scan().num_records
         """
         paths = self.files()
-        format = self._format(paths)
-        most = max(1, self.buffer_bytes // GROUP)
+        scans: Iterable[tuple[str, Scan, FileIndex]]
+        if self.locations:
+            scans = [scan_copies(self._copies(path), self._scan_open, warn) for path in paths]
+            format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
+        else:
+            format, scans = self._format(paths), map(self._scan_file, paths)
         schema: dict[str, Any] | None = None
         entries: list[FileIndex] = []
-        for path in paths:
-            with open_shard(path) as file:
-                stat = os.fstat(file.fileno())
-                # Aim for two parts per shard, so that there are enough wherever the record boundaries fall.
-                part_bytes = max(1, min(most, stat.st_size // (2 * self.split)))
-                scan = format.scan(file, path, part_bytes, most)
+        for path, scan, entry in scans:
             schema = scan.schema if schema is None else format.join(schema, scan.schema, (entries[0].path, path))
-            entries.append(
-                FileIndex(path, stat.st_size, stat.st_mtime_ns, scan.cuts, scan.counts, scan.content, scan.table)
-            )
+            entries.append(entry)
         assert schema is not None
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
@@ -200,19 +220,37 @@ class Shards:
             raise DataError(f"{paths[0]} contains no records{others}. Check that the paths point to the right files.")
         return index
 
-    def same(self, known: Index) -> Index:
+    def _scan_file(self, path: str) -> tuple[str, Scan, FileIndex]:
+        with open_shard(path) as file:
+            stat = os.fstat(file.fileno())
+            scan = self._scan_open(file, path)
+        return path, scan, scan.entry(path, stat.st_size, stat.st_mtime_ns)
+
+    def _scan_open(self, file: BinaryIO, path: str) -> Scan:
+        most = max(1, self.buffer_bytes // GROUP)
+        # Aim for two parts per shard, so that there are enough wherever the record boundaries fall.
+        part_bytes = max(1, min(most, os.fstat(file.fileno()).st_size // (2 * self.split)))
+        return self._format([path]).scan(file, path, part_bytes, most)
+
+    def same(self, known: Index, warn: Warn = warnings.warn) -> Index:
         """Check that an index from an earlier ``scan`` is still valid, without scanning again.
 
         Args:
             known: The index that the run started with.
+            warn: As in ``scan``. Only the start of a mirrored file is verified here, and the rest when it is read.
 
         Returns:
             ``known``, unchanged.
 
         Raises:
             DataError: If a file was added, removed or modified.
-            ConfigError: If ``split``, ``buffer_mb`` or a table option has changed.
+            ConfigError: If ``split``, ``buffer_mb`` or a table option has changed, or if mirrors were added.
         """
+        if self.locations and not known.has_checksums:
+            raise ConfigError(
+                "Shards: mirrors cannot be added to a run that started without them, because it has no checksums to "
+                "verify them with. Remove mirrors=, or start a new run."
+            )
         for what, old, new in (
             ("split", known.split, self.split),
             ("buffer_mb", known.buffer_bytes / MB, self.buffer_bytes / MB),
@@ -229,7 +267,10 @@ class Shards:
                         f"Shards: {option}={said!r} cannot be used, because the run started reading {file.path} with "
                         f"{option}={began!r}. Remove the option, or start a new run."
                     )
-            if not os.path.exists(file.path):
+            if known.has_checksums:
+                with self._open(file, set(), warn) as opened:
+                    opened.read(1)
+            elif not os.path.exists(file.path):
                 raise DataError(
                     f"{file.path} no longer exists. It had {file.size} bytes and {sum(file.counts)} "
                     f"record{'s' * (sum(file.counts) != 1)} when the run started. Restore the file, or start a new "
@@ -246,10 +287,23 @@ class Shards:
                 f"{left[0]} was among the shards when the run started, but is no longer included. Pass the same "
                 "paths, or start a new run."
             )
-        for file in known.files:
+        for file in () if known.has_checksums else known.files:
             with open_shard(file.path) as opened:
                 check_unchanged(opened, file)
         return known
+
+    def _copies(self, path: str) -> list[str]:
+        return self.locations.copies(path) if self.locations else [path]
+
+    @contextmanager
+    def _open(self, entry: FileIndex, failed: set[str], warn: Warn) -> Iterator[BinaryIO]:
+        """Open a file with the content that it had when it was scanned, or raise a DataError."""
+        if entry.checksums is not None:
+            yield io.BufferedReader(MirroredFile(entry, self._copies(entry.path), failed, warn))
+            return
+        with open_shard(entry.path) as file:
+            check_unchanged(file, entry)
+            yield file
 
     def _format(self, paths: Sequence[str]) -> Format:
         return (self.format or self._format_by_name(paths)).options(self._said)
@@ -276,12 +330,17 @@ class Shards:
 class Reader:
     """A map-style dataset over the records of ``Shards``, which keeps the ``GROUP`` most recently used parts in memory.
 
-    Whenever the reader loads a part, it checks that the file has not changed since the scan.
+    Whenever the reader loads a part, it checks that the file has not changed since the scan. If it has and a
+    mirror is intact, the reader uses the mirror and calls ``warn`` once.
     """
 
-    def __init__(self, shards: Shards, index: Index) -> None:
-        self.shards, self.index = shards, index
-        self.format = shards._format([file.path for file in index.files])
+    def __init__(self, shards: Shards, index: Index, warn: Warn = warnings.warn) -> None:
+        self.shards, self.index, self.warn = shards, index, warn
+        self._failed: set[str] = set()
+        if index.has_checksums and shards.format is None:  # the first copy of a ZIP archive may not be readable
+            self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._said)
+        else:
+            self.format = shards._format([file.path for file in index.files])
         self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) index of each part's first record
         self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
         self._blocks: OrderedDict[int, Block] = OrderedDict()  # most recently used last
@@ -343,8 +402,7 @@ class Reader:
             self._blocks.popitem(last=False)
         which = int(np.searchsorted(self._file_first, part, side="right")) - 1
         entry = self.index.files[which]
-        with open_shard(entry.path) as file:
-            check_unchanged(file, entry)
+        with self.shards._open(entry, self._failed, self.warn) as file:
             plain = self._unpacked.get((os.getpid(), entry.path)) or self.format.plain(file, entry)
             if plain is not file:
                 self._unpacked[os.getpid(), entry.path] = plain

@@ -343,7 +343,8 @@ class TextColumns:
         """Read and parse one part of ``file``. ``first`` is the number of records that precede the part."""
         import pyarrow as pa
 
-        data = part.read(file)
+        file.seek(part.begin)
+        data = file.read(part.end - part.begin)
         if len(data) < part.end - part.begin:
             raise DataError(
                 f"{table.path} is shorter than it was when it was scanned. Restore the original file, or start a new "

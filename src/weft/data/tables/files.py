@@ -23,6 +23,7 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, BinaryIO, cast
 
 import msgspec
@@ -244,9 +245,8 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
 def _zstd(file: BinaryIO) -> BinaryIO:
     import pyarrow
 
-    own = os.fdopen(os.dup(file.fileno()), "rb")  # pyarrow closes the file that it reads
-    own.seek(0)
-    return cast(BinaryIO, pyarrow.CompressedInputStream(pyarrow.PythonFile(own), "zstd"))
+    own = SimpleNamespace(read=file.read, closed=False, close=lambda: None)  # pyarrow closes the file that it reads
+    return cast(BinaryIO, pyarrow.CompressedInputStream(pyarrow.PythonFile(own, "r"), "zstd"))
 
 
 def _only_member(archive: zipfile.ZipFile, path: str) -> str:

@@ -43,8 +43,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
     train, test = pair
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
-    indexes = {which: one.same(known[which]) if which in known else one.scan() for which, one in shards.items()}
-    train, test = as_indexable(train, indexes.get("training")), as_indexable(test, indexes.get("held-out"))
+    warnings: list[str] = []  # the readers add to it during the trial step
+    warn = warnings.append
+    indexes = {key: one.same(known[key], warn) if key in known else one.scan(warn) for key, one in shards.items()}
+    train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
         num_train, first = check_stream(train, task, config)
@@ -97,7 +99,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
             f"{again} of {num_test} validation examples are also in the training set, so the metrics partly measure "
             f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
         )
-    return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged)
+    return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged, warnings)
 
 
 def count_clients(
@@ -132,7 +134,7 @@ def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern,
     if not (warning := small_clients_warning(data.train, task, config, pattern.workload.num_clients, least)):
         return data
     clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
-    return data._replace(clients=clients, evaluated_clients=judged, warnings=[warning])
+    return data._replace(clients=clients, evaluated_clients=judged, warnings=[*data.warnings, warning])
 
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:

@@ -129,7 +129,7 @@ def preflight(
         eval_mode_warning(model, name),
         gradient_hook_warning(model, name, workers),
         max_norm_warning(model, name, workers),
-        *data.warnings,
+        *dict.fromkeys(data.warnings),
     ]
     about_loss, some = "", probe_source(data, batches)
     # Clients are weighted by num_examples too.

@@ -6,13 +6,16 @@ all or some of them.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Protocol, cast
 
 import numpy as np
 from torch.utils.data import IterableDataset
 
+from weft.data.mirrors import Warn
 from weft.data.partition import Indices, Random
 from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import Draw, Sampler, bounds_of, opposite, part_of
@@ -273,12 +276,17 @@ def is_stateful(dataset: Any) -> bool:
     return hasattr(dataset, "state_dict") and hasattr(dataset, "load_state_dict")
 
 
-def as_indexable(dataset: Any, index: Index | None) -> Any:
+def as_indexable(dataset: Any, index: Index | None, warn: Warn = warnings.warn) -> Any:
     """Return a Reader if ``dataset`` is a ``Shards``, so that it can be indexed. Return other datasets unchanged."""
     if isinstance(dataset, Shards):
         assert index is not None
-        return Reader(dataset, index)
+        return Reader(dataset, index, warn)
     return dataset
+
+
+def report_once(ctx: Context, text: str) -> None:
+    """Send a warning to the run's output, unless any process of the run has already sent it."""
+    ctx.emit("warning", text=text, once=True)
 
 
 def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
@@ -293,9 +301,8 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
         ctx.pattern.workload.num_local_batches(ctx.world),
     )
     where = (config.batch, *place, config.seed)
-    batches = BatchLoader(
-        as_indexable(train if taught is None else taught, index), ctx.task, ctx.device, ctx.facts.casting
-    )
+    dataset = as_indexable(train if taught is None else taught, index, partial(report_once, ctx))
+    batches = BatchLoader(dataset, ctx.task, ctx.device, ctx.facts.casting)
     if isinstance(train, Shards):
         assert index is not None
         return IndexedFeed(ShardSampler(index, *where), batches)

@@ -28,7 +28,7 @@ from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_loss
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
-from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, weighted_batch
+from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, report_once, weighted_batch
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
@@ -91,7 +91,7 @@ class Replica(WorkerModel):
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self.train = train
         self.feed = make_feed(train, ctx, self._training_set(train))
-        test = as_indexable(test, ctx.facts.indexes.get("held-out"))
+        test = as_indexable(test, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
         self.test_batches = BatchLoader(test, task, ctx.device, ctx.facts.casting)
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
