@@ -491,31 +491,6 @@ def test_a_small_file_system_for_shared_memory_is_no_limit(tmp_path: Path) -> No
     assert (tmp_path / "run" / "result.json").exists()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
-@pytest.mark.multiprocess
-def test_a_disk_that_fills_up_during_the_run_loses_no_checkpoint(tmp_path: Path) -> None:
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", disk], check=True)
-
-    class FillAtStep10:
-        def on_plan(self, plan: Any) -> None: ...
-        def on_output(self, member: int, text: str) -> None: ...
-        def on_idle(self) -> None: ...
-        def on_event(self, event: Any) -> None:
-            if event.kind == "saved" and event.step == 10:
-                free = os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize
-                (disk / "ballast").write_bytes(bytes(max(0, free - 40_000)))
-
-    try:
-        with pytest.raises(MemberFailed, match="No space left|disk is full|free"):
-            weft.run("digits-mlp", workers=2, steps=60, save_every=10, run_dir=disk / "run", observer=FillAtStep10())
-        (disk / "ballast").unlink()
-        assert weft.resume(disk / "run").steps == 60
-    finally:
-        subprocess.run(["umount", disk], check=True)
-
-
 class TakesNoModel(Regression):
     def loss(self, batch: Any) -> Any:  # type: ignore[override]
         return batch

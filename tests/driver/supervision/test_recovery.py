@@ -284,7 +284,7 @@ def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
     assert result.loss == truth.loss
     assert result.train_loss == truth.train_loss
     with pytest.raises(MemberFailed):
-        weft.run(DiesOnce(str(tmp_path / "dead2")), **job, run_dir=tmp_path / "again")
+        weft.run(DiesOnce(str(tmp_path / "dead2")), **job, run_dir=tmp_path / "again", restarts=0)
     resumed = weft.resume(tmp_path / "again", task=Augmented())
     assert (resumed.loss, resumed.train_loss, resumed.steps) == (truth.loss, truth.train_loss, 30)
 
