@@ -67,7 +67,9 @@ def update_copy(folder: RunFolder, copy: RunFolder) -> None:
             try:
                 copy_checkpoint(path, copy.checkpoints, config.keep, spare=[*map(step_of, paths)])
             except CheckpointError:
-                if path == paths[-1] and os.path.exists(path):  # an older one may be damaged, or have been pruned meanwhile
+                if path == paths[-1] and os.path.exists(
+                    path
+                ):  # an older one may be damaged, or have been pruned meanwhile
                     raise
     with writing(copy.path):
         _copy_files(folder, copy, RESULT)  # last, because it marks the copy as finished
