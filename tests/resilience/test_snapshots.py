@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 
 import pytest
 import safetensors.torch
@@ -20,6 +21,7 @@ from weft.resilience.snapshots import DATA_OFFSET, Snapshot, create_slots, open_
 
 PARTS = {
     "common": {"model": {"w": torch.arange(12.0).view(3, 4).T, "empty": torch.zeros(0, 2)}, "step": 7},
+    "rank-0": {"generator": {"state": 2**127 + 1}},
     "rank-1": {"flags": torch.tensor([True, False, True]), "half": torch.tensor(1.5, dtype=torch.bfloat16)},
 }
 
@@ -48,6 +50,16 @@ def test_a_slot_is_not_overwritten_while_it_is_read(slots):
     assert slots[0].lock(exclusive=False)
     with open_slots([slots[0].path]) as (writer,):
         assert not writer.lock(exclusive=True)
+
+
+def test_closing_a_slot_unlocks_it_although_a_child_has_inherited_it(slots):
+    with open_slots([slots[0].path]) as (reader,):
+        assert reader.lock(exclusive=False)
+        inherited = os.dup(reader.fd)
+    try:
+        assert slots[0].lock(exclusive=True)
+    finally:
+        os.close(inherited)
 
 
 def test_a_snapshot_becomes_the_checkpoint_that_the_workers_would_write(slots, tmp_path):

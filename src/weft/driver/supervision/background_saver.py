@@ -13,7 +13,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, sk
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.run_copy import update_copy
 from weft.driver.supervision.run_log import RunLog
-from weft.errors import CheckpointError
+from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
 from weft.resilience.checkpoint_copies import verified_manifest, write_snapshot
 from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
@@ -50,17 +50,17 @@ class BackgroundSaver(contextlib.ExitStack):
             self._intact.add(Path(event.values["path"]))
             self._is_copy_due = bool(self.config.checkpoint_copy)
 
-    def poll(self) -> None:
-        """Report finished work, and start the next write if it is due."""
-        if self._job is not None:
-            if not self._job.done():
-                return
-            self._collect()
+    def poll(self) -> Saved | None:
+        """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
+        if self._job is not None and not self._job.done():
+            return None
+        saved = self._collect()
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
         if writes or self._is_copy_due:
             self._start(writes)
+        return saved
 
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
         """Write the newest snapshot and update the copy. No worker may be running.
@@ -88,12 +88,12 @@ class BackgroundSaver(contextlib.ExitStack):
     def newest_step(self) -> int:
         """Return the step of the newest snapshot or checkpoint, without verifying it. No worker may be running."""
         snapshot = self._newest_snapshot()[1]
-        return max([snapshot.step if snapshot else 0, *map(step_of, list_checkpoints(self.folder.checkpoints))])
+        return max([snapshot.step if snapshot else 0, *map(step_of, _readable(self.folder.checkpoints))])
 
     def newest(self) -> NewestCheckpoint | None:
         """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
         slot, snapshot = self._newest_snapshot()
-        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in list_checkpoints(root)[::-1]]
+        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in _readable(root)[::-1]]
         skipped = []
         for path in sorted(on_disk, key=lambda path: -step_of(path)):
             if snapshot is not None and snapshot.step >= step_of(path):
@@ -120,10 +120,10 @@ class BackgroundSaver(contextlib.ExitStack):
             self._written_at = time.monotonic()
         self._job = self._thread.submit(self._work, writes)
 
-    def _collect(self) -> None:
+    def _collect(self) -> Saved | None:
         """Wait for the current job, and report its checkpoint and any new problem."""
         if self._job is None:
-            return
+            return None
         (saved, problems), self._job = self._job.result(), None
         for where in problems.keys() - self._problems.keys():
             self.log.tell("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
@@ -133,6 +133,7 @@ class BackgroundSaver(contextlib.ExitStack):
             self._intact.add(saved.path)
             values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
+        return saved
 
     def _work(self, writes: bool) -> tuple[Saved | None, dict[str, str]]:
         """Return the checkpoint that was written, if any, and the errors by destination. This runs in the thread."""
@@ -144,10 +145,12 @@ class BackgroundSaver(contextlib.ExitStack):
             problems["run"] = error.message
         try:
             if copy:
-                update_copy(self.folder, RunFolder(Path(copy)))
-                if "run" in problems:
-                    self._write(RunFolder(Path(copy)).checkpoints)
-        except CheckpointError as error:
+                try:
+                    update_copy(self.folder, RunFolder(Path(copy)))
+                finally:  # also if the run folder cannot even be read
+                    if "run" in problems:
+                        self._write(RunFolder(Path(copy)).checkpoints)
+        except (CheckpointError, RunFolderError) as error:
             problems["copy"] = error.message
         return saved, problems
 
@@ -172,3 +175,11 @@ class BackgroundSaver(contextlib.ExitStack):
                 self._intact.add(path)
             return True
         return False
+
+
+def _readable(root: Path) -> list[Path]:
+    """Return the checkpoints in ``root``, or none if its disk has failed, which the writes to it report."""
+    try:
+        return list_checkpoints(root)
+    except OSError:
+        return []
