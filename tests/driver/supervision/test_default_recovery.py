@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -142,3 +143,14 @@ def test_a_run_resumes_from_its_copy(tmp_path, loss):
     assert_equals_one_process(copy)
     with pytest.raises(RunFolderError, match="another run"):
         weft.run(Slow(), **JOB, checkpoint_copy=copy, run_dir=tmp_path / "other")
+
+
+def test_a_copy_on_a_hanging_disk_does_not_keep_the_run_from_finishing(tmp_path):
+    (tmp_path / "copy").mkdir()
+    os.mkfifo(pipe := tmp_path / "copy" / "events.jsonl")
+    watch = AtSteps({})
+    try:
+        weft.run(Regression(), deadline_s=0.2, checkpoint_copy=pipe.parent, run_dir=tmp_path / "run", observer=watch)
+    finally:
+        os.close(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK))
+    assert any("was not written within" in each["text"] for each in watch.values("warning"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -56,6 +57,8 @@ class BackgroundSaver(contextlib.ExitStack):
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
         self._is_copy_due = bool(self.config.checkpoint_copy)
+        self._copier: threading.Thread | None = None
+        self._copier_begun = 0.0
         self._intact = set[Path]()
         self._problems: dict[str, str] = {}  # the latest errors, by destination
 
@@ -76,7 +79,7 @@ class BackgroundSaver(contextlib.ExitStack):
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
         if writes or self._is_copy_due:
-            self._start(writes)
+            self._start(writes, self.config.deadline_s)
         return saved
 
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
@@ -88,7 +91,7 @@ class BackgroundSaver(contextlib.ExitStack):
         wait_s, begun, has_warned = DISK_WAITS * self.config.deadline_s, time.monotonic(), False
         while True:
             self._collect()
-            self._start(writes=True)
+            self._start(writes=True, copy_s=wait_s)
             self._collect()
             snapshot = self._newest_snapshot()[1]
             if "run" not in self._problems or snapshot is None or not snapshot.is_required:
@@ -110,7 +113,8 @@ class BackgroundSaver(contextlib.ExitStack):
     def newest(self) -> NewestCheckpoint | None:
         """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
         slot, snapshot = self._newest_snapshot()
-        on_disk = [path for root in checkpoint_roots(self.folder, self.config) for path in _readable(root)[::-1]]
+        roots = checkpoint_roots(self.folder, self.config)[: 1 if "copy" in self._problems else None]
+        on_disk = [path for root in roots for path in _readable(root)[::-1]]
         skipped = []
         for path in sorted(on_disk, key=lambda path: -step_of(path)):
             if snapshot is not None and snapshot.step >= step_of(path):
@@ -141,11 +145,11 @@ class BackgroundSaver(contextlib.ExitStack):
         with open_slots(self.slots) as slots:
             return (slots[-1].path, slots[-1].record()) if slots else ("", None)
 
-    def _start(self, writes: bool) -> None:
+    def _start(self, writes: bool, copy_s: float) -> None:
         self._is_copy_due = False
         if writes:
             self._written_at = time.monotonic()
-        self._job = self._thread.submit(self._work, writes)
+        self._job = self._thread.submit(self._work, writes, copy_s)
 
     def _collect(self) -> Saved | None:
         """Wait for the current job, and report its checkpoint and any new problem."""
@@ -162,24 +166,40 @@ class BackgroundSaver(contextlib.ExitStack):
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
         return saved
 
-    def _work(self, writes: bool) -> tuple[Saved | None, dict[str, str]]:
+    def _work(self, writes: bool, copy_s: float) -> tuple[Saved | None, dict[str, str]]:
         """Return the checkpoint that was written, if any, and the errors by destination. This runs in the thread."""
-        saved, copy = None, self.config.checkpoint_copy
-        problems = {} if writes else {where: text for where, text in self._problems.items() if where == "run"}
+        saved, problems = None, {} if writes else {k: text for k, text in self._problems.items() if k == "run"}
         try:
             saved = self._write(self.folder.checkpoints) if writes else None
         except CheckpointError as error:
             problems["run"] = error.message
-        try:
-            if copy:
-                try:
-                    update_copy(self.folder, RunFolder(Path(copy)))
-                finally:  # also if the run folder cannot even be read
-                    if "run" in problems:
-                        self._write(RunFolder(Path(copy)).checkpoints)
-        except (CheckpointError, RunFolderError) as error:
-            problems["copy"] = error.message
+        if self.config.checkpoint_copy and (problem := self._copy("run" in problems, copy_s)):
+            problems["copy"] = problem
         return saved, problems
+
+    def _copy(self, from_memory: bool, wait_s: float) -> str:
+        """Update the copy, and return the error, if any. A network disk may hang, so this has a thread of its own."""
+        copy, errors = RunFolder(Path(self.config.checkpoint_copy)), list[str]()
+
+        def update() -> None:
+            try:
+                try:
+                    update_copy(self.folder, copy)
+                finally:  # also if the run folder cannot even be read
+                    if from_memory:
+                        self._write(copy.checkpoints)
+            except (CheckpointError, RunFolderError) as error:
+                errors.append(error.message)
+
+        def finishes() -> bool:
+            if self._copier is not None:
+                self._copier.join(max(0.0, self._copier_begun + wait_s - time.monotonic()))
+            return self._copier is None or not self._copier.is_alive()
+
+        if finishes():
+            self._copier, self._copier_begun = threading.Thread(target=update, daemon=True), time.monotonic()
+            self._copier.start()
+        return "".join(errors) if finishes() else f"The copy in {str(copy.path)!r} was not written within {wait_s:g} s."
 
     def _write(self, root: Path) -> Saved | None:
         """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""
