@@ -108,7 +108,7 @@ def test_every_documented_command_parses() -> None:
 def runs_in_threads(page: str, command: str) -> bool:
     """Return whether a command needs no process. The README's commands run on the default cluster, as written."""
     program, verb, *args = shlex.split(command)
-    if program != "weft" or verb in ("launch", "compare", "tune"):
+    if program != "weft" or verb in ("launch", "compare", "tune", "chaos"):
         return False
     return verb not in CLUSTER_COMMANDS or (page != "README.md" and NEEDS_PROCESSES.isdisjoint(args))
 
@@ -192,6 +192,8 @@ def test_command(workplace: Path, page: str, command: str) -> None:
         args += ["-t", "layers=8"]  # for as many stages as a large model has
     if verb == "run":
         args = shortened(args)
+    if verb == "chaos":
+        args += ["--epochs", "4"]
     if verb == "compare":
         args = [*shortened(args), "--rounds", "1", "--no-checks"]
     if verb == "tune":

@@ -10,6 +10,7 @@ from weft.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from weft.aggregate.combine import Combine as Combine
+    from weft.chaos_testing.api import chaos as chaos
     from weft.clusters.inprocess import InProcess as InProcess
     from weft.clusters.local import Local as Local
     from weft.clusters.local import warm as warm
@@ -78,6 +79,7 @@ _HOMES = {
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
     "attach": "weft.scripts.api",
+    "chaos": "weft.chaos_testing.api",
     "compare": "weft.comparison.api",
     "export": "weft.finished_run.model_export",
     "join": "weft.driver",

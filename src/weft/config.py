@@ -149,6 +149,11 @@ COMPARISON_SETTINGS = (
     "threads",
     "deadline_s",
 )
+#: The settings of `weft chaos`. The others change the failure policy, depend on timing, or cannot serve two runs.
+CHAOS_SETTINGS = (
+    *COMPARISON_SETTINGS,
+    *("link", "collective", "save_every", "eval_every", "keep_best", "stop_early", "min_workers"),
+)
 
 CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"

@@ -50,6 +50,7 @@ joined       member, host. A worker joined the running job.
 quorum       present, needed (--min-workers). Training waits while present < needed.
 left         member, role, cause. Training continues without this process.
 back         A replacement for a killed server is up and needs copies of the state.
+fault        text. `weft chaos` sent a signal to a process. Observers do not receive this event.
 failed       cause, traceback.
 restarted    attempt, from_step.
 recovered    seconds, from detecting a failure until the first step after the restart.

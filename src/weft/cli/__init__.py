@@ -23,6 +23,7 @@ app.command(cls=scripts.LaunchCommand, context_settings={"allow_interspersed_arg
 for command in (
     many_runs.compare,
     many_runs.tune,
+    many_runs.chaos,
     training.resume,
     training.join,
     sites.serve,

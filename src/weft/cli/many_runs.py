@@ -1,4 +1,4 @@
-"""The commands that start and evaluate many runs: compare and tune."""
+"""The commands that start and evaluate many runs: compare, tune and chaos."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ from typing import Annotated, Any
 import typer
 
 from weft.cli.arguments import (
+    Compress,
     Data,
     Json,
+    PatternOption,
     PatternSettings,
     TaskArgument,
     TaskSettings,
     data_option,
 )
 from weft.cli.console import PipedConsole, print_json
-from weft.config import COMPARISON_SETTINGS
+from weft.config import CHAOS_SETTINGS, COMPARISON_SETTINGS
 from weft.settings.run_settings import takes_settings
 
 
@@ -226,3 +228,57 @@ def tune(
     live.show(found, whole=show)
     if json_:
         print_json(found.as_json())
+
+
+@takes_settings(CHAOS_SETTINGS, unset={"workers": "2"})
+def chaos(
+    task: TaskArgument,
+    t: TaskSettings,
+    o: PatternSettings,
+    pattern: PatternOption = "allreduce",
+    faults: Annotated[
+        str, typer.Option(metavar="KINDS", help="The kinds of faults: kill (SIGKILL), freeze (SIGSTOP) or both.")
+    ] = "kill,freeze",
+    count: Annotated[int, typer.Option(help="Number of faults. --seed selects their times and victims.")] = 3,
+    data: Data = None,
+    compress: Compress = None,
+    *,
+    run_dir: Annotated[
+        Path | None, typer.Option(help="The folder for the two runs. [default: a new folder in runs/]")
+    ] = None,
+    json_: Json = False,
+    **settings: Any,
+) -> None:
+    """Test a task's recovery from killed and frozen processes.
+
+    Compares the run with an undisturbed twin. Exits with status 3 if the pattern's guarantee was broken, and with
+    status 1 if no fault landed.
+    """
+    from weft.chaos_testing.api import chaos as disturb
+    from weft.chaos_testing.results import render
+    from weft.report.formatting import format_share
+    from weft.settings.options import parse_assignments
+
+    if data is not None:
+        t = [*t, data_option(data)]
+    if compress is not None:
+        o = [*o, f"compress={compress}"]
+    console = PipedConsole(stderr=json_)
+    with console.status("Planning") as status:
+        result = disturb(
+            task,
+            pattern,
+            faults=faults,
+            count=count,
+            task_options=parse_assignments(t, "task"),
+            pattern_options=parse_assignments(o, "pattern"),
+            run_dir=run_dir,
+            on_progress=lambda run, part: status.update(f"{run} run: {format_share(part)}"),
+            **settings,
+        )
+    console.print(render(result))
+    console.print(f"report  {Path(result.report).absolute()}", markup=False, highlight=False, soft_wrap=True)
+    if json_:
+        print_json(result.as_json())
+    if not result.passed:
+        raise typer.Exit(3 if result.is_broken else 1)

@@ -215,6 +215,11 @@ class Recovery(Aspect[P_co]):
     #: Whether its processes can agree on a snapshot (``SafePoint.snapshot``). Otherwise it saves at fixed steps.
     takes_snapshots = False
 
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether the seed determines the result at a given world size, regardless of timing and failures."""
+        return True
+
     def sync_period(self, facts: Facts, config: Config) -> int:
         """Return how often the workers synchronize, in steps.
 

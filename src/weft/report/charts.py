@@ -31,6 +31,7 @@ CHARACTER, PADDING, STRONGER = 8.6, 14.0, 1.2  # character width and padding of 
 
 #: The marker of each event kind on a time axis. The shapes differ, so they are readable without color.
 GLYPHS = {
+    "fault": "↯",
     "failed": "✕",
     "restarted": "↻",
     "resumed": "▶",

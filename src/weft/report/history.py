@@ -242,7 +242,7 @@ def describe(event: Event) -> str | None:
             return format_view(values)
         case "failed":
             return str(values["cause"])
-        case "warning" | "site":
+        case "warning" | "site" | "fault":
             return str(values["text"])
         case "stopped":
             return str(values["reason"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 import functools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_count, format_members, format_metric, format_seconds
-from weft.report.history import History, Outcome
+from weft.report.history import History, Member, Outcome, Who
 from weft.report.page.event_table import event_table
 from weft.report.page.learning_curves import learning_curves
 from weft.report.page.pattern_sections import pattern_sections, render_section
@@ -207,9 +207,20 @@ class Page:
             PageSection("events", "Events", event_table(h)),
             PageSection("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
+        if any(mark.kind == "fault" for mark in h.marks):
+            found.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
         for number, section in enumerate(pattern_sections(self.config, events_of(self.folder))):
             found.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
         return [*found, PageSection("config", "Configuration", format_settings(self.config))]
+
+
+def fault_timeline(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
+    """Render the speed of each process over time, with markers for the faults of `weft chaos` and their effects."""
+    lines = [
+        timeline.rate_line(format_members(role, [number]), [(t.begin, t.end, t.steps) for t in member.ticks])
+        for (role, number), member in members.items()
+    ]
+    return timeline.mark_legend() + timeline.chart("fault-timeline", "Steps per second", lines, format_count)
 
 
 def format_settings(config: Config) -> Markup:

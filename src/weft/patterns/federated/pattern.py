@@ -355,6 +355,10 @@ class FederatedRecovery(Recovery[Federated]):
     takes_snapshots = True
 
     @property
+    def is_reproducible(self) -> bool:
+        return not self.pattern.privacy  # its noise is not seeded
+
+    @property
     def why_model_incomplete(self) -> str:
         if self.pattern.personal.parts:
             return (

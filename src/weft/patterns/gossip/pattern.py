@@ -430,6 +430,10 @@ class GossipCosts(CostModel[Gossip]):
 
 
 class GossipRecovery(Recovery[Gossip]):
+    @property
+    def is_reproducible(self) -> bool:
+        return False  # the peers continue without one that fails
+
     def byzantine_tolerance(self, config: Config) -> int:
         """Return the number of Byzantine peers that the run tolerates, wherever they are in the graph."""
         return self.pattern.combine.bears(self.pattern.graph_of(config.workers, config).fewest)

@@ -344,6 +344,10 @@ class ParameterServerWorkload(Workload[ParameterServer]):
 class ParameterServerRecovery(Recovery[ParameterServer]):
     takes_snapshots = True
 
+    @property
+    def is_reproducible(self) -> bool:
+        return not self.pattern.runs_ahead
+
     def elastic_options(self, workers: int) -> dict[str, Any]:
         return {"num_shares": workers}
 
