@@ -31,7 +31,7 @@ class Slow(Regression):
     """Lasts long enough for snapshots, on any machine and without using its cores."""
 
     def loss(self, model, batch):
-        time.sleep(0.01)
+        time.sleep(0.02)
         return super().loss(model, batch)
 
 
@@ -39,7 +39,9 @@ class Blocks(Slow):
     """Every pattern can split this model."""
 
     def model(self):
-        return Stack()
+        model = Stack()
+        del model.blocks[2:]
+        return model
 
 
 class HiddenState(Slow):
@@ -121,7 +123,7 @@ def chaos_command(task, folder, *arguments):
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_the_command_reports_each_fault(tmp_path):
-    status, result, table = chaos_command("Slow", tmp_path, "--steps=60", "--count=1")
+    status, result, table = chaos_command("Slow", tmp_path, "--steps=40", "--count=1")
     assert (status, result["passed"], result["landed"], result["difference"]) == (0, True, 1, 0)
     (fault,) = result["faults"]
     assert None not in fault.values()
@@ -133,7 +135,7 @@ def test_the_command_reports_each_fault(tmp_path):
 @pytest.mark.parametrize("task", [pytest.param("HiddenState", marks=pytest.mark.ci), "CrashesAfterFault"])
 def test_a_task_that_cannot_recover_fails(task, tmp_path):
     options = [] if task == "HiddenState" else ["-t", f"events={tmp_path}/disturbed/events.jsonl"]
-    status, result, _ = chaos_command(task, tmp_path, "--steps=60", "--count=2", "--save-every=2", *options)
+    status, result, _ = chaos_command(task, tmp_path, "--steps=40", "--count=2", "--save-every=2", *options)
     assert (status, result["passed"]) == (3, False)
     assert "stale" in result["failure"] if options else result["difference"] > 0
 
@@ -151,7 +153,7 @@ def test_a_resized_run_stays_within_rounding(tmp_path, monkeypatch):
         return [fault._replace(pick=0.0, in_restart=True) for fault in make_schedule(*arguments)]
 
     monkeypatch.setattr(api, "make_schedule", crash_loop)
-    result = weft.chaos(Slow(), faults="kill", count=5, steps=100, save_every=0, dtype="float64", run_dir=tmp_path)
+    result = weft.chaos(Slow(), faults="kill", count=5, steps=50, save_every=0, dtype="float64", run_dir=tmp_path)
     assert result.passed, result
     assert result.guarantee == "rounding", result
 
@@ -187,9 +189,9 @@ def test_a_random_schedule_ends_cleanly(seed, pattern, tmp_path):
         pattern_options=OPTIONS.get(pattern),
         faults=["kill", "kill", "freeze"],
         seed=seed,
-        steps=60,
+        steps=24,
         dtype="float64",
-        save_every=4 if seed % 2 else None,
+        save_every=2 if seed % 2 else None,
         deadline_s=20,
         run_dir=tmp_path,
     )

@@ -14,13 +14,15 @@ import msgspec
 from weft.chaos_testing.injector import SIGNALS, Injector, Stopwatch, make_schedule
 from weft.chaos_testing.results import ChaosResult, Guarantee
 from weft.clusters import PRELOAD
+from weft.clusters.base import Session
 from weft.clusters.local import Local
-from weft.config import CHAOS_SETTINGS, RunFolder
+from weft.config import CHAOS_SETTINGS, Config, RunFolder
 from weft.driver import Interrupts, make_config, start
 from weft.driver.launch import new_name
-from weft.driver.planning.prepare import Prepared, prepare
+from weft.driver.planning.prepare import prepare
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError
+from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.exporters import Silent
 
@@ -103,7 +105,6 @@ def chaos(
         twin = start(config, session, clock, folder / TWIN, interrupts)
         # The stored config has the choices that depend on timing, such as a pipeline's schedule.
         config = msgspec.structs.replace(RunFolder.open(twin.run_dir).config(), task=config.task)
-        prepared = prepare(config, session, Silent(), None)
         schedule = make_schedule(kinds, count, seed, twin.steps)
         timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
         step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
@@ -115,6 +116,7 @@ def chaos(
             if isinstance(error, Interrupted) or interrupts.count or not injector.records:
                 raise
             failure = error.message
+        guarantee = guarantee_of(config, session, is_resized=injector.is_resized and run is not None)
 
     from weft.finished_run.difference import diff_runs  # it imports torch
     from weft.report.html import write_report
@@ -123,13 +125,12 @@ def chaos(
     if run and landed < count:
         injector.warnings.append(f"Only {landed} of {count} faults landed before training ended. Use a longer run.")
     if run and not injector.restored_step and any(fault.steps_repeated for fault in injector.records):
-        injector.warnings.append("A restart began at step 0, and no saved state was tested. Use a longer run.")
-    goals = prepared.plan.metric_goals
-    metric = "accuracy" if "accuracy" in twin.metrics else next(filter(goals.get, twin.metrics), "loss")
+        injector.warnings.append("Every restart began at step 0, so no saved state was tested. Use a longer run.")
+    metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
     result = ChaosResult(
         faults=injector.records,
         landed=landed,
-        guarantee=guarantee_of(prepared, injector.is_resized),
+        guarantee=guarantee,
         metric=metric,
         twin_value=twin.as_json()[metric],
         failure=failure,
@@ -148,13 +149,14 @@ def chaos(
     )
 
 
-def guarantee_of(prepared: Prepared, is_resized: bool) -> Guarantee:
+def guarantee_of(config: Config, session: Session, is_resized: bool) -> Guarantee:
     """Return how close to its twin a run must end. ``is_resized`` is True if its world size changed."""
-    pattern, facts = prepared.pattern, prepared.facts
-    if not pattern.recovery.is_reproducible:
+    if not registry.build(config.pattern, config.pattern_options).recovery.is_reproducible:
         return "metric"
     if not is_resized:
         return "exact"
+    prepared = prepare(config, session, Silent(), None)
+    pattern, facts = prepared.pattern, prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
     is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)
     return "rounding" if is_equivalent and all(p.dtype == "float64" for p in facts.params if p.trainable) else "metric"

@@ -16,6 +16,7 @@ import psutil
 from weft.chaos_testing.results import FaultRecord
 from weft.errors import MemberFailed
 from weft.events import Event, EventLog
+from weft.plan import Plan
 from weft.report.formatting import format_members
 from weft.report.progress import Progress
 
@@ -46,6 +47,10 @@ class Stopwatch(Progress):
     """An observer that measures a run's training time, from its first reported step to its last."""
 
     first_at = last_at = 0.0
+
+    def on_plan(self, plan: Plan) -> None:
+        super().on_plan(plan)
+        self.metric_goals = plan.metric_goals
 
     @property
     def training_s(self) -> float:
@@ -125,8 +130,8 @@ class Injector(Stopwatch):
             self._hung_at = time.monotonic() + self.timeout_s
         started_at = self._running[event.member][0].time if event.member in self._running else 0.0
         for record in self.records:
-            if record.detect_s is not None and record.recover_s is None and started_at > record.time:
-                record.recover_s = event.time - record.time - record.detect_s
+            if record.recover_s is None and started_at > record.detected_at:
+                record.recover_s = event.time - record.detected_at
 
     def _on_detected(self, event: Event) -> None:
         self.records[-1].detect_s, self._sent = event.time - self.records[-1].time, None
@@ -139,7 +144,7 @@ class Injector(Stopwatch):
         fault, victims = self.pending[0], sorted(self._running)
         wait_s = self._reported_at + (fault.step - self.step) * self.step_s - time.time()
         if fault.in_restart and self.records and self.records[-1].recover_s is None:
-            if new := [member for member in victims if self._running[member][0].time > self.records[-1].time]:
+            if new := [member for member in victims if self._running[member][0].time > self.records[-1].detected_at]:
                 victims, wait_s = new, 0.0
         if victims and wait_s < IDLE_S:
             time.sleep(max(0.0, wait_s))

@@ -39,6 +39,10 @@ class FaultRecord:
     recover_s: float | None = None
     steps_repeated: int = 0
 
+    @property
+    def detected_at(self) -> float:
+        return math.inf if self.detect_s is None else self.time + self.detect_s
+
 
 @dataclass(frozen=True, kw_only=True)
 class ChaosResult:
