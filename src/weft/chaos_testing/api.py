@@ -100,7 +100,8 @@ def chaos(
     if RunFolder.holds_run(disturbed.path):
         raise ConfigError(f"{str(folder)!r} already contains a chaos test. Choose another --run-dir.")
 
-    with Local().open(PRELOAD) as session:
+    session = Local().open(PRELOAD)
+    with session:
         clock = Stopwatch(partial(on_progress, TWIN))
         twin = start(config, session, clock, folder / TWIN, interrupts)
         # The stored config has the choices that depend on timing, such as a pipeline's schedule.
