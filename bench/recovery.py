@@ -109,7 +109,7 @@ def main() -> None:
         of = {key: Sample(values) for key, values in samples[arm].items()}
         of["goodput"] = ratio(of["killed_steps_per_s"], of["steps_per_s"])
         slowdown = ratio(Sample(samples[reference]["steps_per_s"]), of["steps_per_s"])
-        of["overhead"] = Sample([each - 1 for each in slowdown.values])
+        of["overhead"] = Sample([value - 1 for value in slowdown.values])
         say(
             f"{arm}: next step {of['kill_s'].text(1, ' s')} after a kill, {of['freeze_s'].text(1, ' s')} after a freeze"
         )
@@ -117,8 +117,9 @@ def main() -> None:
         killed = of["killed_steps_per_s"].text(1, " steps/s", 1)
         say(f"    a kill every {period_s} s: {killed}, goodput {of['goodput'].text(100, ' %', 1)}")
         figures |= {f"{arm}_{key}": round(sample.median, 4) for key, sample in of.items()}
-    share, costs = snapshot_share(2 * steady_s)
-    say(f"weft: {len(costs.values)} snapshots of {costs.text(1e3, ' ms')} take {100 * share:.2f} % of a traced run")
+    share, costs = snapshot_share(10)
+    each = costs.text(1e3, " ms") if costs.values else "unknown cost"
+    say(f"weft: {len(costs.values)} snapshots of {each} take {100 * share:.2f} % of a traced run")
     figures["weft_snapshot_share"] = round(share, 4)
     where["load_after"] = round(os.getloadavg()[0], 2)
     if args.save:
