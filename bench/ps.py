@@ -1,6 +1,6 @@
 """Parameter server benchmarks: push-pull time, stragglers, sparse tables, failover and scaling.
 
-    python bench/ps.py [--quick] [--rounds N] [--only pushpull stragglers sparse failover growth] [--save]
+    python bench/ps.py [--quick] [--rounds N] [--only pushpull stragglers sparse failover growth hosts] [--save]
 
 Parts:
     pushpull: One or four workers push a gradient of 4 KB, 1 MB, 25 MB or 100 MB and pull the new parameters. Weft's
@@ -16,6 +16,8 @@ Parts:
         twice.
     growth: Push-pull throughput at 25 MB and 4 KB, for 1, 2 and 4 servers and 1 to 16 workers. --save writes
         docs/ps_growth.svg.
+    hosts: Steps per second of four worker hosts with one and with two dedicated server hosts, for a 1 MB model. The
+        hosts are network namespaces with 100 Mbit/s links. It needs root and sshd, so it runs only on request.
     sparse: `wordvec` with a million-row table. The results are the bytes sent relative to the size of the rows in use,
         and the throughput relative to dense pushes.
 
@@ -455,12 +457,35 @@ def failover(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[s
     return figures, found
 
 
+def hosts(rounds: int, quick: bool, say: Callable[[str], None]) -> tuple[dict[str, Any], Any]:
+    sys.path.append(str(Path(__file__).parent.parent))
+    from tests.support.ssh_hosts import ssh_hosts
+
+    steps, speeds = 12 if quick else 40, dict[int, list[float]]()
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder, ssh_hosts(Path(folder), 6, "100mbit") as made:
+        for turn, servers in itertools.product(range(rounds), (1, 2)):
+            names, run_dir = ",".join(["a,b,c,d", *["e:0", "f:0"][:servers]]), Path(folder) / f"{turn}-{servers}"
+            task = [f"{Path(__file__).absolute()}:Nothing", "-t", f"numel={SIZES['1MB']}", "--steps", steps]
+            process = made[0].weft("run", *task, "--pattern", "ps", "--hosts", names, "--run-dir", run_dir)
+            output = process.communicate(timeout=600)[0]
+            assert process.returncode == 0, output
+            ticks = [e for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks" and e.role == "server"]
+            first, *_, last = (e for e in ticks if e.member == 4 and e.step > WARM_UP)
+            speeds.setdefault(servers, []).append((last.step - first.step) / (last.time - first.time))
+    one, two = Sample(speeds[1]), Sample(speeds[2])
+    say(
+        f"hosts: steps per second with one server host {one.text()}, with two {two.text()}: {ratio(two, one).text(1, 'x')}"
+    )
+    return {"two_server_hosts_over_one": ratio(two, one).median}, speeds
+
+
 PARTS = {
     "pushpull": pushpull,
     "stragglers": stragglers,
     "sparse": sparse,
     "failover": failover,
     "growth": growth,
+    "hosts": hosts,
 }
 
 
@@ -468,7 +493,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="one short round: shows that it works")
     parser.add_argument("--rounds", type=int, help="repeats of everything (default 5; 1 with --quick)")
-    parser.add_argument("--only", nargs="+", choices=PARTS, help="these parts (default: all; with --quick: but growth)")
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="default: all but hosts; --quick also skips growth")
     parser.add_argument("--save", action="store_true", help="write bench/results/ps.json and .md")
     args = parser.parse_args()
     rounds = args.rounds or (1 if args.quick else 5)
@@ -483,7 +508,7 @@ def main() -> None:
 
     say(f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}, {rounds} rounds; median [least..greatest]")
     with weft.warm():
-        for name in args.only or [name for name in PARTS if name != "growth" or not args.quick]:
+        for name in args.only or [name for name in PARTS if name != "hosts" and (name != "growth" or not args.quick)]:
             own, samples[name] = PARTS[name](rounds, args.quick, say)
             figures |= own
     if args.save and "growth" in samples:

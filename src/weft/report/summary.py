@@ -137,6 +137,9 @@ class ThroughputMeter:
                 self.reset()
         elif event.kind == "view":
             self._reporter = event.values["lead"]
+        elif event.kind in ("restarted", "resized", "resumed"):  # another process may lead now
+            self._reporter = None
+            self.reset()
         elif event.kind == "ticks" and (examples := event.values.get("examples")):
             if self._reporter is None:
                 self._reporter = event.member

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.agents.kept_copy import KeptCopy
+from weft.clusters.agents.kept_copy import KeptCopy, discard_copy, path_of_copy
 from weft.clusters.agents.remote_storage import send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ProcessSession, here
@@ -143,16 +143,14 @@ class RemoteAgent(Agent):
             self._release_copy()
             self.copy = KeptCopy.unless_shared(**args)
             return str(self.copy.folder.path) if self.copy else ""
+        if op in ("release", "discard"):
+            self._release_copy()
+            return discard_copy(path_of_copy(**args)) if op == "discard" else None
         assert self.copy is not None
-        if op == "release":
-            self.copy.is_wanted = args["is_wanted"]
-            return self._release_copy()
-        if op == "config":
-            folder = self.copy.folder.path
-            self._source = args["source"]
-            return self.copy.write_config(
-                args["config"] | {"task": self._task_for(args["config"]["task"], lambda: folder)}
-            )
+        if op == "settings":
+            folder, self._source = self.copy.folder.path, args["source"]
+            task = self._task_for(args["config"]["task"], lambda: folder)
+            return self.copy.write_settings(args["config"] | {"task": task}, args["origin"])
         return self.copy.storage.handle(0, op, args)
 
     def _release_copy(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from weft.clusters.agents.remote_storage import StorageServer
-from weft.config import Config, RunFolder
+from weft.config import ORIGIN, Config, RunFolder
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
 from weft.resilience.checkpoint_copies import write_snapshot
@@ -24,24 +24,37 @@ ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "c
 ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO}
 
 
-def copies_folder() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "weft" / "copies"
+def path_of_copy(original: str, run_id: str) -> Path:
+    """Return where this host keeps its copy of the run folder ``original``."""
+    digest = hashlib.sha256(f"{original} {run_id}".encode(errors="replace")).hexdigest()[:8]
+    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+    return state / "weft" / "copies" / f"{Path(original).name[:200]}-{digest}"
+
+
+def discard_copy(path: Path) -> None:
+    """Delete a copy, unless the user has resumed it."""
+    folder = RunFolder(path)
+    with contextlib.suppress(WeftError, OSError):
+        if path.is_dir() and folder.origin().resumed_by is None:
+            with folder.locked():
+                shutil.rmtree(path)
+            path.parent.rmdir()
+            path.parent.parent.rmdir()
 
 
 class KeptCopy(contextlib.ExitStack):
-    """A run folder with two snapshot slots. Closing it writes the newest snapshot to disk.
-
-    Attributes:
-        is_wanted: Whether to keep the folder after closing. It is removed anyway if it has no checkpoint.
+    """A run folder with two snapshot slots. Closing it writes the newest snapshot to disk, or removes it if it is
+    empty.
     """
 
     def __init__(self, path: Path, in_memory: bool) -> None:
         super().__init__()
-        self.folder, self.is_wanted, self._keep = RunFolder(path), True, 1
-        if self.folder.result() is not None:
+        self.folder, self._keep = RunFolder(path), 1
+        if self.folder.origin().resumed_by is not None:
             raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
         for each in (self.folder.checkpoints, self.folder.logs):
             each.mkdir(parents=True, exist_ok=True)
+        self.callback(lambda: list_checkpoints(self.folder.checkpoints) or discard_copy(path))
         self.enter_context(self.folder.locked())
         self.storage = StorageServer(self.enter_context(create_slots(None if in_memory else path)), self.folder)
         self.callback(self._finish)
@@ -52,10 +65,10 @@ class KeptCopy(contextlib.ExitStack):
         with contextlib.suppress(WeftError):
             if RunFolder(Path(original)).origin().id == run_id:
                 return None
-        digest = hashlib.sha256(f"{original} {run_id}".encode(errors="replace")).hexdigest()[:8]
-        return cls(copies_folder() / f"{Path(original).name[:200]}-{digest}", in_memory)
+        return cls(path_of_copy(original, run_id), in_memory)
 
-    def write_config(self, config: dict[str, Any]) -> None:
+    def write_settings(self, config: dict[str, Any], origin: dict[str, Any]) -> None:
+        self.folder.write(ORIGIN, origin | {"resumed_by": None})  # which from now on refers to the copy itself
         self.folder.write_config(msgspec.convert(config | ON_ONE_HOST, Config, strict=False))
         self._keep = config["keep"]
 
@@ -63,11 +76,6 @@ class KeptCopy(contextlib.ExitStack):
         self.storage.close()
         root = self.folder.checkpoints
         with contextlib.suppress(WeftError, OSError), open_slots(self.storage.slots) as slots:
-            snapshot = slots[-1].record() if self.is_wanted else None
+            snapshot = slots[-1].record()
             if snapshot is not None and snapshot.step > max(map(step_of, list_checkpoints(root)), default=0):
                 write_snapshot(slots[-1], snapshot, root, self._keep)
-        if not (self.is_wanted and list_checkpoints(root)):
-            shutil.rmtree(self.folder.path, ignore_errors=True)
-            with contextlib.suppress(OSError):
-                copies_folder().rmdir()
-                copies_folder().parent.rmdir()

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from weft.clusters.gateway import Call
-from weft.config import DATA, EVENTS, ORIGIN, PLAN, SPANS, RunFolder, write_atomically
+from weft.config import DATA, EVENTS, PLAN, SPANS, RunFolder, write_atomically
 from weft.resilience.checkpoint_copies import write_snapshot
 from weft.resilience.checkpoint_folder import Saved
 from weft.resilience.snapshots import Slot
 
 CHUNK_BYTES = 1 << 20  # small enough that events do not wait long behind it
-WHOLE_FILES = (ORIGIN, PLAN, DATA)
+WHOLE_FILES = (PLAN, DATA)
 GROWING_FILES = re.compile(rf"{re.escape(EVENTS)}|{SPANS}/\w[\w.-]*", re.ASCII)
 
 

@@ -35,6 +35,7 @@ class HostCopy:
     def __init__(self, session: AgentSession, prepared: Prepared, folder: RunFolder, slots: Sequence[str]) -> None:
         self.session, self.prepared, self.folder, self.slots = session, prepared, folder, slots
         self.news = deque[tuple[str, dict[str, str]]]()
+        self._identity = {"original": str(folder.path.absolute()), "run_id": folder.origin().id}
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
         self._sent: dict[str, int] = {}  # by name: a file's modification time or length, or a checkpoint's step
@@ -61,11 +62,16 @@ class HostCopy:
                 if not has_warned:
                     self.news.append(("warning", {"text": f"Cannot copy the run to another host: {error}"}))
                 pause_s, has_warned = RETRY_S, True
-        with contextlib.suppress(OSError, WeftError):
-            if is_wanted := self.folder.result() is None:
+        if self.folder.result() is None:
+            with contextlib.suppress(OSError, WeftError):
                 self._update()
-            if self._path:
-                self._call("release", is_wanted=is_wanted)
+                if self._path:
+                    self._call("release")
+            return
+        for node in {node.host: node for node in reversed(self.session.nodes)}.values():  # also earlier holders
+            with contextlib.suppress(OSError, WeftError):
+                if node.channel is not None:
+                    node.channel.call("discard", **self._identity)
 
     def _call(self, op: str, **args: object) -> object:
         assert self._holder is not None
@@ -96,13 +102,12 @@ class HostCopy:
         self._holder, self._path, self._sent, self._step = self.session.copy_holder(), "", {}, 0
         if (holder := self._holder) is None:
             return
-        original, in_memory = str(self.folder.path.absolute()), self.prepared.saving.in_memory
         try:
-            self._path = str(self._call("keep", original=original, run_id=self.folder.origin().id, in_memory=in_memory))
+            self._path = str(self._call("keep", **self._identity, in_memory=self.prepared.saving.in_memory))
         except BaseException:
             self._holder = None
             raise
-        command = weft_command("resume", Path(self._path or original))
+        command = weft_command("resume", Path(self._path or self._identity["original"]))
         self.session.announce({"do": "advice", "text": f"To continue, run this on {holder.name}: {command}"})
         if self._path:
             self._send_files()
@@ -125,10 +130,9 @@ class HostCopy:
         for name in (*WHOLE_FILES, CONFIG):
             if (path := self.folder.path / name).exists() and self._sent.get(name) != (now := path.stat().st_mtime_ns):
                 if name == CONFIG:
-                    config = self.folder.config()
-                    self._call(
-                        "config", config=msgspec.to_builtins(config), source=self.session.source_of(config.task.target)
-                    )
+                    config, origin = self.folder.config(), msgspec.to_builtins(self.folder.origin())
+                    source = self.session.source_of(config.task.target)
+                    self._call("settings", config=msgspec.to_builtins(config), origin=origin, source=source)
                 else:
                     send_file(self._call, self.folder.path, name)
                 self._sent[name] = now

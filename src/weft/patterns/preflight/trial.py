@@ -144,7 +144,8 @@ def preflight(
         messages.append(batch_state_warning(task, model, *some, step.remembered))
         messages.append(buffer_averaging_warning(task, model, *some, running))
     least = least or min_batch_size(task, model, some[0])
-    most = pattern.workload.num_local_batches(max(config.workers, config.max_workers))
+    may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
+    most = pattern.workload.num_local_batches(max(config.workers, may_join))
     if pattern.workload.num_clients is None and config.batch < least * most and least > 1:
         messages.append(
             f"batch={config.batch} leaves some of {most} workers a single example, which BatchNorm cannot normalize. "
