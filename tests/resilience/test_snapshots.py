@@ -16,7 +16,7 @@ from weft.resilience.checkpoint.in_memory import EncodedParts, load_snapshot
 from weft.resilience.checkpoint.state import encode_meta
 from weft.resilience.checkpoint_copies import copy_checkpoint, verified_manifest, write_snapshot
 from weft.resilience.checkpoint_folder import list_checkpoints
-from weft.resilience.intervals import OVERHEAD, SaveTimer, background_interval_s
+from weft.resilience.intervals import OVERHEAD, SaveTimer, background_interval_s, blocking_interval_s
 from weft.resilience.snapshots import DATA_OFFSET, Snapshot, create_slots, open_slots
 
 PARTS = {
@@ -95,3 +95,8 @@ def test_snapshots_take_the_intended_share_of_the_time(cost_s):
 def test_the_disk_interval_follows_youngs_formula_and_the_observed_failures():
     assert background_interval_s(2.0) == pytest.approx(math.sqrt(2 * 2 * 3600))
     assert background_interval_s(2.0, elapsed_s=400, failures=9) == pytest.approx(math.sqrt(2 * 2 * 400))
+
+
+def test_frequent_failures_shorten_the_snapshot_interval():
+    assert blocking_interval_s(0.3, True, mtbf_s=15) == pytest.approx(3.0)
+    assert blocking_interval_s(0.3, True, mtbf_s=86_400) == blocking_interval_s(0.3, True) == pytest.approx(20.0)

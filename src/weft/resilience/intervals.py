@@ -21,9 +21,13 @@ def estimated_cost_s(nbytes: int, in_memory: bool) -> float:
     return fixed_s + nbytes / bytes_per_s
 
 
-def blocking_interval_s(cost_s: float, in_memory: bool) -> float:
-    """Return the time between saves for which the workers wait."""
-    return max(MIN_SNAPSHOT_S if in_memory else MIN_DISK_S, cost_s / OVERHEAD)
+def blocking_interval_s(cost_s: float, in_memory: bool, mtbf_s: float = 0.0) -> float:
+    """Return the time between saves for which the workers wait. Frequent failures justify more overhead.
+
+    ``mtbf_s`` is the observed mean time between failures, or 0 if there has been none.
+    """
+    optimal_s = math.sqrt(2 * cost_s * mtbf_s) if mtbf_s else math.inf
+    return max(MIN_SNAPSHOT_S if in_memory else MIN_DISK_S, min(cost_s / OVERHEAD, optimal_s))
 
 
 def background_interval_s(cost_s: float, elapsed_s: float = 0.0, failures: int = 0) -> float:
@@ -34,8 +38,10 @@ def background_interval_s(cost_s: float, elapsed_s: float = 0.0, failures: int =
 class SaveTimer:
     """Decides when the workers save next, from the median cost of the latest saves."""
 
-    def __init__(self, nbytes: int, in_memory: bool, clock: Callable[[], float] = time.monotonic) -> None:
-        self.in_memory, self.clock = in_memory, clock
+    def __init__(
+        self, nbytes: int, in_memory: bool, mtbf_s: float = 0.0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.in_memory, self.mtbf_s, self.clock = in_memory, mtbf_s, clock
         self._costs = deque([estimated_cost_s(nbytes, in_memory)], maxlen=5)
         self._due_at = math.inf
 
@@ -47,7 +53,7 @@ class SaveTimer:
 
     @property
     def interval_s(self) -> float:
-        return blocking_interval_s(statistics.median_low(self._costs), self.in_memory)
+        return blocking_interval_s(statistics.median_low(self._costs), self.in_memory, self.mtbf_s)
 
     def record(self, cost_s: float | None) -> None:
         """Start the next interval. ``cost_s`` is None if the save was skipped."""

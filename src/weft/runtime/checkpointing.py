@@ -90,7 +90,7 @@ class Saver:
 
     def __init__(self, job: Job, reporter: Reporter) -> None:
         self.job, self.reporter = job, reporter
-        self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory) if job.saving.is_adaptive else None
+        self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory, job.mtbf_s) if job.saving.is_adaptive else None
         self._has_warned = False  # about the disk, since it last worked
 
     def is_snapshot_due(self) -> bool:

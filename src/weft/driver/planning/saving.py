@@ -42,7 +42,8 @@ class Saving:
         rarely = format_seconds(round(background_interval_s(estimated_cost_s(self.nbytes, False))))
         return (
             f"in memory ({format_bytes(2 * self.nbytes)}) about every {often}, which a worker's failure can lose; on "
-            f"disk about every {rarely}, which the machine's failure can lose; also {text}"
+            f"disk about every {rarely}, which the machine's failure can lose (both adapt to the measured "
+            f"cost); also {text}"
         )
 
 

@@ -82,6 +82,7 @@ class Attempt:
             saving=prepared.saving,
             slots=run.saver.slots,
             pause_at=run.pause_at,
+            mtbf_s=run.saver.mtbf_s,
             is_spread=run.saver.is_spread,
             resume_from=run.saver.stage(found.path) if found else "",
         )

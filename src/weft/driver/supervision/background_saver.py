@@ -62,6 +62,10 @@ class BackgroundSaver(contextlib.ExitStack):
         self._intact = set[Path]()
         self._problems: dict[str, str] = {}  # the latest errors, by destination
 
+    @property
+    def mtbf_s(self) -> float:
+        return (time.monotonic() - self._begun) / self.failures if self.failures else 0.0
+
     def hear(self, event: Event) -> None:
         if event.kind == "saved":
             self._intact.add(Path(event.values["path"]))

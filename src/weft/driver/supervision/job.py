@@ -28,6 +28,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     total_steps: int = 0
     saving: Saving = Saving()
     slots: list[str] = []  # the paths of the launcher's snapshot slots
+    mtbf_s: float = 0.0  # the observed mean time between failures, or 0
     is_spread: bool = False  # some processes cannot reach the run folder, so all saving goes through the slots
     gateway: str = ""  # set by a remote agent, through which its processes reach the slots
     per_host: int = 1  # the largest number of workers on one host
