@@ -114,6 +114,8 @@ class RemoteAgent(Agent):
 
     def _localize(self, payload: dict[str, Any]) -> None:
         payload["config"]["task"] = self._task_for(payload["config"]["task"], lambda: self.scratch)
+        if payload["config"].get("key"):
+            payload["config"]["key"] = self.key
         if payload.get("run_dir"):
             payload["run_dir"] = str(self.scratch)
         if payload.get("slots"):

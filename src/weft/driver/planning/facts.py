@@ -30,7 +30,7 @@ def learn_facts(
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}
         reply = call(session, observer, entry, job)
         completed = msgspec.convert(reply["config"], Config, strict=False)
-        completed = msgspec.structs.replace(completed, task=config.task)  # another host refers to its own copy
+        completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
         facts = msgspec.structs.replace(facts, between_hosts=session.spans_hosts or session.apart, hosts=hosts)
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
