@@ -185,11 +185,12 @@ class Shards:
             )
         return found
 
-    def scan(self, warn: Warn = warnings.warn) -> Index:
+    def scan(self, warn: Warn = warnings.warn, *, checksums: bool = False) -> Index:
         """Scan the files to count their records and validate their content, without loading them fully into memory.
 
         Args:
             warn: Function that receives a warning for each damaged copy of a mirrored file.
+            checksums: Whether to identify files by their content instead of their modification time. Mirrors imply it.
 
         Returns:
             An index of the files and their parts.
@@ -203,7 +204,7 @@ class Shards:
         """
         paths = self.files()
         scans: Iterable[tuple[str, Scan, FileIndex]]
-        if self.locations:
+        if self.locations or checksums:
             scans = [scan_copies(self._copies(path), self._scan_open, warn) for path in paths]
             format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
         else:

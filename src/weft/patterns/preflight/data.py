@@ -36,7 +36,7 @@ class Data(NamedTuple):
     warnings: list[str] = []
 
 
-def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index]) -> Data:
+def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
     name = type(task).__name__
     pair = task.data()
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
@@ -45,7 +45,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
     warnings: list[str] = []  # the readers add to it during the trial step
     warn = warnings.append
-    indexes = {key: one.same(known[key], warn) if key in known else one.scan(warn) for key, one in shards.items()}
+    indexes = {  # the copies of a file on several hosts have different modification times
+        key: one.same(known[key], warn) if key in known else one.scan(warn, checksums=is_spread)
+        for key, one in shards.items()
+    }
     train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):

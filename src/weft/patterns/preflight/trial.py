@@ -83,7 +83,7 @@ def preflight(
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
     seed_everything(key_int(config.seed, "data"))
-    data = load_data(task, pattern, config, known or {})
+    data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
     model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
