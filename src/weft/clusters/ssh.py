@@ -20,7 +20,7 @@ from pathlib import Path
 
 from weft.clusters import network_interfaces
 from weft.clusters.agents.session import AgentSession, Node
-from weft.clusters.agents.versions import GREETING, versions
+from weft.clusters.agents.versions import GREETING, imported_files, versions
 from weft.clusters.base import Cluster
 from weft.clusters.channel import Channel, silence_for
 from weft.clusters.fork_server_client import here, spawner_thread
@@ -142,7 +142,8 @@ class SshSession(AgentSession):
         place = config.task.target.rpartition(":")[0]
         self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
         self._setup = {"key": key, "silence_s": self._silence_s, "is_alone": len(hosts) == 1, "folder": here()}
-        self._setup["path"] = [str(Path(place).parent)] if place.endswith(".py") else [here()]  # for the task's imports
+        folder = Path(place).parent if place.endswith(".py") else Path(here())  # of the task's own modules
+        self._setup |= {"path": [str(folder)], "modules": imported_files(place, folder)}
         nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]
         pool = ThreadPoolExecutor(AT_ONCE, "ssh")
         self.cleanup.callback(pool.shutdown, cancel_futures=True)
