@@ -214,9 +214,9 @@ class AgentSession(Session):
         self._tell(node, command)
 
     def source_of(self, target: str) -> bytes:
-        """Return the content of a task's file as it was first read, or nothing if the task is not in a file."""
+        """Return the content of a task's file as local workers would read it now, or nothing if there is no file."""
         place = target.rpartition(":")[0]
-        if place.endswith(".py") and place not in self._sources:
+        if place.endswith(".py"):
             with contextlib.suppress(OSError):  # loading the task reports it
                 self._sources[place] = Path(place).read_bytes()
         return self._sources.get(place, b"")
