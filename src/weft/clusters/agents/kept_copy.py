@@ -21,7 +21,7 @@ from weft.resilience.snapshots import create_slots, open_slots
 
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
-ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO}
+ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1}
 
 
 def path_of_copy(original: str, run_id: str) -> Path:
