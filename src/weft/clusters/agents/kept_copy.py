@@ -63,7 +63,8 @@ class KeptCopy(contextlib.ExitStack):
     def unless_shared(cls, original: str, run_id: str, in_memory: bool) -> KeptCopy | None:
         """Start a copy of the run folder ``original``, or return None if this host has that very folder."""
         with contextlib.suppress(WeftError):
-            if RunFolder(Path(original)).origin().id == run_id:
+            folder = RunFolder(Path(original))
+            if folder.origin().id == run_id and folder.writer() is not None:  # a duplicate is not locked
                 return None
         return cls(path_of_copy(original, run_id), in_memory)
 
