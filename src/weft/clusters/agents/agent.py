@@ -100,7 +100,7 @@ class RemoteAgent(Agent):
             self._advice = escape_controls(command["text"])
         elif command["do"] == "surround":
             wanted = msgspec.convert(command["wanted"], ProcessEnvironment)
-            if command["here"] != here():  # this host was started in a different directory, so keep it
+            if command["here"] not in ("", here()):  # the user started this agent in another directory, so keep it
                 wanted = msgspec.structs.replace(wanted, folder="")
             for note in self.workers.restore_environment(wanted):
                 print(escape_controls(note), file=sys.stderr)

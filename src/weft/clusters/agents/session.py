@@ -232,7 +232,8 @@ class AgentSession(Session):
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         self.hash_seed = self.hash_seed if wanted.hash_seed is None else wanted.hash_seed
         wanted = ProcessEnvironment(hash_seed=self.hash_seed, folder=wanted.folder)
-        self.announce({"do": "surround", "wanted": msgspec.to_builtins(wanted), "here": here()})
+        started_in = here() if self.launch else ""  # only an external launcher chooses the agents' directories
+        self.announce({"do": "surround", "wanted": msgspec.to_builtins(wanted), "here": started_in})
         return self.local.restore_environment(wanted) if self._agent is not None else []
 
     def announce(self, command: dict[str, Any]) -> None:
