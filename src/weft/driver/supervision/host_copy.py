@@ -40,14 +40,16 @@ class HostCopy:
         self._path = ""  # of the copy, or "" if the holder shares the run folder
         self._sent: dict[str, int] = {}  # by name: a file's modification time or length, or a checkpoint's step
         self._step = self._sequence = 0
-        self._closing = threading.Event()
+        self._closing, self._is_abandoned = threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="host-copy", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Bring the copy up to date, or delete it if the run has finished."""
+        self._is_abandoned = self.folder.result() is not None  # a transfer in progress would only delay the end
         self._closing.set()
         self._thread.join(LAST_UPDATE_S)
+        self._is_abandoned = True  # the agents may go on to serve another run
 
     def _run(self) -> None:
         pause_s, has_warned = 0.0, False
@@ -74,6 +76,8 @@ class HostCopy:
                     node.channel.call("discard", **self._identity)
 
     def _call(self, op: str, **args: object) -> object:
+        if self._is_abandoned:
+            raise ConnectionError(0, "the run has ended")
         assert self._holder is not None
         assert self._holder.channel is not None
         return self._holder.channel.call(op, **args)
