@@ -192,7 +192,7 @@ class SshSession(AgentSession):
                 self._clients[node.rank].end()
                 if self._closing.wait(RETRY_S):
                     return
-                with contextlib.suppress(WeftError, OSError):
+                with contextlib.suppress(WeftError, OSError, ValueError):  # the latter if the session closes the client
                     self._connect(replacement := Node(node.rank, node.host, node.name, node.slots))
                     return self.inbox.put((replacement, None))
 
