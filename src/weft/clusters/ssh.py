@@ -143,7 +143,7 @@ class SshSession(AgentSession):
         self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
         self._setup = {"key": key, "silence_s": self._silence_s, "is_alone": len(hosts) == 1, "folder": here()}
         folder = Path(place).parent if place.endswith(".py") else Path(here())  # of the task's own modules
-        self._setup |= {"path": [str(folder)], "modules": imported_files(place, folder)}
+        self._setup["path"], self._modules = [str(folder)], partial(imported_files, place, folder)
         nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]
         pool = ThreadPoolExecutor(AT_ONCE, "ssh")
         self.cleanup.callback(pool.shutdown, cancel_futures=True)
@@ -184,7 +184,7 @@ class SshSession(AgentSession):
             client.end(0 if self._closing.is_set() else 1)
             raise
         node.channel = Channel(Pipe(client.sock), self.inbox, self.handle, self._silence_s)
-        return str(node.channel.call("set up", **self._setup))
+        return str(node.channel.call("set up", modules=self._modules(), **self._setup))
 
     def on_lost(self, node: Node) -> None:
         def reconnect() -> None:
