@@ -18,7 +18,7 @@ from weft.comm.link import WORLD, Link, SoloLink
 from weft.comm.regroup import GroupLink, PeerGroup
 from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
-from weft.config import CHECKPOINTS, COMMON_PART, DATA, SPANS, Config
+from weft.config import COMMON_PART, DATA, SPANS, Config
 from weft.data.shards import Index
 from weft.driver import validation
 from weft.driver.supervision.job import Job
@@ -53,11 +53,6 @@ def learn_facts(seat: ProcessHandle) -> None:
     facts = preflight(task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus)
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
-    if job.run_dir:
-        state_bytes = (
-            sum(p.nbytes for p in facts.params) + facts.optimizer.state_bytes + sum(b.nbytes for b in facts.buffers)
-        )
-        checkpoint.check_writable(Path(job.run_dir) / CHECKPOINTS, state_bytes)
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
 
 

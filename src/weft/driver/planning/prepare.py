@@ -31,6 +31,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
+from weft.resilience.disk import check_writable
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,9 @@ def prepare(
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
     placed, unplaced = place_processes(config, session)
     config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
+    if folder is not None:
+        model_bytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
+        check_writable(folder.checkpoints, model_bytes + facts.optimizer.state_bytes)
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
     notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes) if found else (notes, [])
     shown = observer.choices if isinstance(observer, Observers) else {}
