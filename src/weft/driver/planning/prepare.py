@@ -26,6 +26,7 @@ from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.errors import ConfigError
 from weft.events import Event
+from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
@@ -177,8 +178,11 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    used = config.workers * sum(memory_of(pattern, facts, config, choices.transport.name).values())
-    saving = choose_saving(config, facts, pattern, total, used)
+    per_host = max(map(len, facts.hosts), default=config.workers)
+    used = per_host * sum(memory_of(pattern, facts, config, choices.transport.name).values())
+    # Snapshots are in this machine's memory, but the preflight may have measured another's.
+    left = min(facts.memory_left, memory_left()) if config.hosts else facts.memory_left
+    saving = choose_saving(config, msgspec.structs.replace(facts, memory_left=left), pattern, total, used)
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
     if choices.short:
         plan.notes.insert(0, choices.short.text)
