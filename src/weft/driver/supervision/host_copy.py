@@ -18,7 +18,7 @@ from weft.driver.planning.prepare import Prepared
 from weft.errors import DamagedCheckpoint, WeftError
 from weft.resilience.checkpoint_copies import copy_snapshot, stage_checkpoint
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
-from weft.resilience.snapshots import open_slots
+from weft.resilience.snapshots import Snapshot, open_slots
 from weft.utils.shell_commands import weft_command
 
 POLL_S, RETRY_S, LAST_UPDATE_S = 0.25, 5.0, 20.0
@@ -96,11 +96,16 @@ class HostCopy:
                     self._step = step_of(path)
                 self._sent[path.name] = step_of(path)
         with open_slots(self.slots) as (_, newest):
-            if newest.lock(exclusive=False) and (snapshot := newest.record()) and snapshot.step > self._step:
+            if newest.lock(exclusive=False) and (snapshot := newest.record()) and self._is_useful(snapshot):
                 with self._next_slot() as target:
                     copy_snapshot(newest, snapshot, target, self._sequence)
                 self._step = snapshot.step
         self._send_files()
+
+    def _is_useful(self, snapshot: Snapshot) -> bool:
+        """Return True if the snapshot is new, and the copy already has the checkpoint that it names as the best."""
+        needed = [path for path in list_checkpoints(self.folder.checkpoints) if step_of(path) in snapshot.spare]
+        return snapshot.step > self._step and all(path.name in self._sent for path in needed)
 
     def _choose_holder(self) -> None:
         self._holder, self._path, self._sent, self._step = self.session.copy_holder(), "", {}, 0
