@@ -34,11 +34,15 @@ class Inbox(Generic[T]):
     def __init__(self) -> None:
         self._items = deque[T]()
         self._signal = open(os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC), "r+b", buffering=0)  # noqa: SIM115
-        self.fileno, self.close = self._signal.fileno, self._signal.close
+        self.fileno, self._lock = self._signal.fileno, threading.Lock()
+
+    def close(self) -> None:
+        with self._lock:  # otherwise ``put`` could write to another file that has taken the descriptor's number
+            self._signal.close()
 
     def put(self, item: T) -> None:
         self._items.append(item)
-        with contextlib.suppress(ValueError, OSError):  # it is closed
+        with self._lock, contextlib.suppress(ValueError, OSError):  # it is closed
             os.eventfd_write(self.fileno(), 1)
 
     def take(self) -> list[T]:
