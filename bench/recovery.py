@@ -11,6 +11,8 @@ file. In each round, every system trains undisturbed, then for 20 s that begin w
 - Overhead compares the undisturbed throughput with `--save-every 0` for Weft, and with plain DDP for the baselines.
   That is noisy on a shared machine, so one traced run also gives the share of time that Weft spends in snapshots.
 
+torchft's manager listens on all interfaces. To prevent that, run the benchmark in a network namespace with only loopback.
+
 The last line is a JSON object with the medians.
 """
 

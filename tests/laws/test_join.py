@@ -345,7 +345,12 @@ def test_an_address_where_no_run_is(unused_address: str) -> None:
 @pytest.mark.parametrize(
     ("pattern", "settings", "error", "match"),
     [
-        ("allreduce", {"max_workers": 2}, Incompatible, "cannot join a run with pattern 'allreduce'. Use --pattern ps"),
+        (
+            "allreduce",
+            {"max_workers": 2, "join_at": "10.213.0.1", "insecure": True},
+            Incompatible,
+            "can join only on the run's own host",
+        ),
         ("ps", {"max_workers": 2, "cluster": "inprocess"}, Incompatible, "cannot join the cluster 'inprocess'"),
         ("ps", {"max_workers": 2, "workers": 3}, ConfigError, "workers=3 is more than max-workers=2"),
         ("ps", {"max_workers": 2, "min_workers": 3}, ConfigError, "min-workers=3 is more than max-workers=2"),

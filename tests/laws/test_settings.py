@@ -46,6 +46,8 @@ CHANGES: dict[str, Any] = {
     "save_every": 2,
     "eval_every": 2,
     "keep": 1,
+    "checkpoint_copy": "/dev/null/copy",
+    "hosts": "localhost",
     "keep_best": "loss",
     "stop_early": "loss:patience=1",
     "track": "tensorboard",

@@ -131,7 +131,7 @@ def test_under_a_launcher_workers_tell_which_gpu_they_see(
 
     monkeypatch.setattr(driver_facts, "call", call)
     monkeypatch.setattr(driver_facts, "call_all", call_all)
-    session: Any = SimpleNamespace(hosts=((0, 1),), apart=False)
+    session: Any = SimpleNamespace(hosts=((0, 1),), apart=False, spans_hosts=True)
     if asked == "cuda" and not apart:
         with pytest.raises(ConfigError, match="torch sees 1 GPU here. Use --nproc-per-node 1"):
             driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]

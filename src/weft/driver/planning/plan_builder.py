@@ -72,7 +72,8 @@ def make_plan(
         links=pattern.costs.traffic(facts, config, all_reduce_bytes_fn(specs), transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
-        checkpoints=saving.describe(total_steps, config.keep),
+        checkpoints=saving.describe(total_steps, config.keep)
+        + f", with a copy in {config.checkpoint_copy}" * bool(config.checkpoint_copy),
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),
