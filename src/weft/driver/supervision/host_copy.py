@@ -53,7 +53,7 @@ class HostCopy:
 
     def _run(self) -> None:
         pause_s, has_warned = 0.0, False
-        while not self._closing.wait(pause_s):
+        while self._pause(pause_s):
             begun = time.monotonic()
             try:
                 self._update()
@@ -74,6 +74,14 @@ class HostCopy:
             with contextlib.suppress(OSError, WeftError):
                 if node.channel is not None:
                     node.channel.call("discard", **self._identity)
+
+    def _pause(self, seconds: float) -> bool:
+        """Wait for ``seconds``, which may be minutes, or until the holder is lost. Return False on closing."""
+        until = time.monotonic() + seconds
+        while not self._closing.wait(min(POLL_S, seconds)):
+            if time.monotonic() >= until or self._holder not in (None, *self.session.nodes):
+                return True
+        return False
 
     def _call(self, op: str, **args: object) -> object:
         if self._is_abandoned:
