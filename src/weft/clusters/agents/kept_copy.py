@@ -54,7 +54,7 @@ class KeptCopy(contextlib.ExitStack):
             raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
         for each in (self.folder.checkpoints, self.folder.logs):
             each.mkdir(parents=True, exist_ok=True)
-        self.callback(lambda: list_checkpoints(self.folder.checkpoints) or discard_copy(path))
+        self.callback(lambda: None if list_checkpoints(self.folder.checkpoints) else discard_copy(path))
         self.enter_context(self.folder.locked())
         self.storage = StorageServer(self.enter_context(create_slots(None if in_memory else path)), self.folder)
         self.callback(self._finish)
