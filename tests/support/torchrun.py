@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 
 from weft.testing.hosts import Host
 
@@ -29,6 +30,15 @@ def finished(process: subprocess.Popen[str]) -> tuple[int, str, str]:
         process.kill()
         raise
     return process.returncode, out, err
+
+
+def wait_for(condition, process: subprocess.Popen[str] | None = None) -> None:
+    """Wait until ``condition()`` is true. Fail if ``process`` exits first."""
+    until = time.monotonic() + LIMIT_S
+    while not condition():
+        assert process is None or process.poll() is None, (process.stderr or process.stdout).read()
+        assert time.monotonic() < until, f"the condition was not met within {LIMIT_S} s"
+        time.sleep(0.05)
 
 
 def on_two_hosts(pair: list[Host], arguments_: list[str], *options: str, nproc: int = 1) -> list[subprocess.Popen[str]]:
