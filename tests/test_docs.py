@@ -46,15 +46,11 @@ BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE
 ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
 #: Commands that need Flower's environment. tests/test_flower.py runs the example.
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
+#: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
+ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
 CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
 #: Arguments that threads cannot run, or whose point is the link between processes.
 NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}
-#: Stands in for a job on one node.
-SLURM = """
-SLURM_JOB_NODELIST=127.0.0.1 SLURM_CPUS_PER_TASK=2 SLURM_NNODES=1 SLURM_JOB_ID=17
-scontrol() { echo "$3"; }
-srun() { shift; "$@"; }
-"""
 
 
 class Block(NamedTuple):
@@ -118,7 +114,7 @@ def commands() -> list[Any]:
     found: dict[str, str] = {}
     for block in blocks():
         for command in commands_in(block.text) if block.kind == "console" else ():
-            if not command.startswith(ELSEWHERE):
+            if not command.startswith(ELSEWHERE) and " --hosts " not in command:
                 found.setdefault(command, block.page)
     return [
         pytest.param(page, command, marks=marks_of(page, not runs_in_threads(page, command)), id=command[:70])
@@ -232,14 +228,6 @@ def run_in_shell(script: str) -> None:
     env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(["bash", "-ec", script], env=env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr[-2000:]
-
-
-@pytest.mark.multiprocess
-def test_the_batch_script_for_slurm(workplace: Path) -> None:
-    (script,) = (block.text for block in blocks() if block.kind == "bash")
-    assert script.startswith("#!/bin/bash\n"), "sbatch rejects a script without it"
-    run_in_shell(SLURM + script)
-    assert (workplace / "shared" / "17" / "result.json").is_file()
 
 
 @pytest.mark.hosts

@@ -47,6 +47,7 @@ def test_a_task_of_srun_finds_its_place() -> None:
         {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "1"} | TASK,  # mpirun -n 1 within a step
         {"PMI_RANK": "0", "PMI_SIZE": "1"},
         {"PMIX_RANK": "0"},
+        {"RANK": "0", "WORLD_SIZE": "1"},
     ],
 )
 def test_who_was_started_alone_stays_alone(variables: dict[str, str]) -> None:
@@ -63,6 +64,8 @@ def test_torchrun_s_own_processes_are_its_own_within_a_step_of_srun() -> None:
     [
         (TASK | {"SLURM_PROCID": "1", "SLURM_LOCALID": "0"}, "--distribution=block"),
         ({"PMI_RANK": "1", "PMI_SIZE": "4"}, "process 1 of 4, .* MASTER_ADDR=HOST"),
+        ({"RANK": "1", "WORLD_SIZE": "4"}, "MASTER_ADDR does not name the first host"),
+        ({"RANK": "4", "WORLD_SIZE": "4", "MASTER_ADDR": "a"}, "RANK must be a number below WORLD_SIZE"),
         ({"PMIX_RANK": "1"}, "does not say how many. Launch with torchrun"),
     ],
 )
@@ -70,6 +73,21 @@ def test_who_cannot_find_the_others_is_refused(variables: dict[str, str], words:
     with pytest.raises(ConfigError, match=words) as caught:
         torchrun_variables(variables)
     assert "--cluster local" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, (0, 1, 3, 29500)),
+        ({"LOCAL_WORLD_SIZE": "2", "MASTER_PORT": "1234"}, (1, 2, 1, 1234)),
+        ({"MASTER_ADDR": "127.0.0.1"}, (3, 4, 0, 29500)),
+    ],
+)
+def test_plain_variables_are_completed(variables, expected) -> None:
+    plain = {"RANK": "3", "WORLD_SIZE": "4", "MASTER_ADDR": "192.0.2.1", "WEFT_JOB_ID": "job"}
+    place = TorchrunEnv.read(torchrun_variables(plain | variables))
+    assert (place.local_rank, place.local_world, place.group, place.master_port) == expected
+    assert place.job == launched_by(plain, [], 1).rendezvous == "job"
 
 
 def test_processes_of_mpirun_on_several_hosts_need_an_address() -> None:

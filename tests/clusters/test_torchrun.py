@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -21,7 +20,7 @@ import pytest
 import torch
 from tests.support.origin import two_folders
 from tests.support.reference import distance
-from tests.support.torchrun import LIMIT_S, TORCHRUN, finished, on_host, on_two_hosts, torchrun
+from tests.support.torchrun import TORCHRUN, finished, on_host, on_two_hosts, torchrun, wait_for
 
 import weft
 from weft.cli.exit_status import RANK_0_GRACE_S
@@ -89,14 +88,16 @@ def test_without_torchrun_it_says_how_to_start() -> None:
         weft.run("digits-mlp", cluster="torchrun")
 
 
-def test_auto_means_torchrun_only_where_it_is_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_means_torchrun_under_any_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pick_cluster("auto").name == "local"
     for key, value in WHOLE.items():
         monkeypatch.setenv(key, value)
     assert pick_cluster("auto").name == "torchrun"
     assert pick_cluster("local").name == "local"
     monkeypatch.delenv("TORCHELASTIC_RUN_ID")
-    with pytest.raises(ConfigError, match="process 1 of 4"):
+    assert pick_cluster("auto").name == "torchrun"
+    monkeypatch.delenv("MASTER_ADDR")
+    with pytest.raises(ConfigError, match="process 1 of 4, but MASTER_ADDR"):
         pick_cluster("auto")
 
 
@@ -105,7 +106,7 @@ def test_auto_means_torchrun_only_where_it_is_the_parent(monkeypatch: pytest.Mon
     [
         ({"workers": 3}, ConfigError, "workers=3 conflicts with torchrun, which started 4"),
         ({"batch": 3}, ConfigError, "batch=3 is smaller than the number of workers, 4"),
-        ({"restarts": 2}, Incompatible, "--max-restarts 2"),
+        ({"hosts": "a,b"}, Incompatible, "conflicts with the launcher that started this process"),
     ],
 )
 def test_what_contradicts_torchrun_is_refused(
@@ -115,31 +116,6 @@ def test_what_contradicts_torchrun_is_refused(
         monkeypatch.setenv(key, value)
     with pytest.raises(kind, match=words):
         weft.run("digits-mlp", **settings)
-
-
-@pytest.mark.parametrize(
-    ("local_world", "world", "transport"), [("2", "4", "hierarchical"), ("1", "4", "gloo"), ("2", "2", "gloo")]
-)
-def test_several_hosts_with_several_workers_share_memory_by_default(
-    local_world: str, world: str, transport: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for key, value in (WHOLE | {"LOCAL_WORLD_SIZE": local_world, "LOCAL_RANK": "0", "WORLD_SIZE": world}).items():
-        monkeypatch.setenv(key, value)
-    cluster = pick_cluster("torchrun")
-    assert cluster.default_transport(int(world), "cpu")[0] == transport
-    assert cluster.default_transport(int(world), "cuda")[0] == "nccl"
-    cluster.check(transport)
-    if local_world == world:
-        with pytest.raises(Incompatible, match="several hosts"):
-            cluster.check("hierarchical")
-
-
-@pytest.mark.parametrize("link", ["shm", "tcp", "inproc"])
-def test_links_within_one_launcher_are_refused(link: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for key, value in WHOLE.items():
-        monkeypatch.setenv(key, value)
-    with pytest.raises(Incompatible, match=rf"--link {link} is not supported.*--link gloo"):
-        pick_cluster("torchrun").check(link)
 
 
 def test_insecure_is_refused_where_nothing_leaves_the_host() -> None:
@@ -153,11 +129,12 @@ def test_an_unknown_interface_is_named() -> None:
 
 
 def test_differences_name_rank_value_and_reference() -> None:
-    mine = {"seed": "0", "steps": "5"}
+    mine = {"task": "digits", "seed": "0", "steps": "5"}
     assert differences(mine, {1: mine, 2: dict(mine)}) == ""
-    words = differences(mine, {1: mine | {"seed": "1"}, 2: mine, 3: mine | {"seed": "1"}, 4: {"seed": "0"}})
+    words = differences(mine, {1: mine | {"seed": "1"}, 2: mine, 3: mine | {"seed": "1"}, 4: {"task": "digits"}})
     assert "rank 1, 3 has seed: 1 (rank 0: 0)" in words
     assert "rank 4 has steps: nothing (rank 0: 5)" in words
+    assert differences(mine | {"torch": "2"}, {1: {"torch": "2"}}) == "", "without the run folder, it has no settings"
 
 
 # -- with processes
@@ -183,14 +160,6 @@ def assert_bit_equal(run_dir: Path, truth: dict[str, torch.Tensor]) -> None:
     got = final_parameters(run_dir)
     assert got.keys() == truth.keys()
     assert all(torch.equal(got[n], truth[n]) for n in truth)
-
-
-def wait_for(condition, process: subprocess.Popen[str]) -> None:
-    until = time.monotonic() + LIMIT_S
-    while not condition():
-        assert process.poll() is None, process.stderr.read()
-        assert time.monotonic() < until, f"it did not begin within {LIMIT_S} s"
-        time.sleep(0.02)
 
 
 def ranks_of(process: subprocess.Popen[str]) -> dict[int, psutil.Process]:
@@ -371,7 +340,7 @@ def test_mpirun_resumes_a_local_run_with_its_hash_seed_and_directory(
     settings = {"workers": 2, "save_every": 4, "dtype": "float64"}
     whole = weft.run("task.py:Words", **settings, run_dir="whole")
     with pytest.raises(weft.MemberFailed):
-        weft.run("task.py:Words", **settings, run_dir="broken", faults=[kill(rank=1, step=6)])
+        weft.run("task.py:Words", **settings, run_dir="broken", restarts=0, faults=[kill(rank=1, step=6)])
     monkeypatch.delenv("PYTHONHASHSEED")
     command = [sys.executable, "-m", "weft", "resume", "../first/broken", "--json"]
     both = [subprocess.Popen(command, env=os.environ | process_of_mpirun(k, 2), cwd=other, **PIPES) for k in range(2)]
@@ -424,10 +393,11 @@ def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_li
 
 
 @pytest.mark.multiprocess
-def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: dict) -> None:
-    """Kill a worker, not the process that torchrun started. The rendezvous id identifies the run directory."""
-    command = program(tmp_path, kills=[{"rank": 1, "step": 31}])
-    code, _, err = finished(torchrun(*command, options=("--max-restarts", "1"), cwd=tmp_path))
+@pytest.mark.parametrize("by_torchrun", [0, 1])
+def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: dict, by_torchrun: int) -> None:
+    """Kill a worker, not the process that torchrun started. Weft restarts it, or else torchrun restarts everything."""
+    command = program(tmp_path, kills=[{"rank": 1, "step": 31}], restarts=1 - by_torchrun)
+    code, _, err = finished(torchrun(*command, options=("--max-restarts", str(by_torchrun)), cwd=tmp_path))
     assert code == 0, err
     assert "Worker 1 failed after step" in err
     assert "killed by SIGKILL" in err

@@ -4,95 +4,165 @@ from __future__ import annotations
 
 import socket
 import sys
-import time
-from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
+from tests.support.torchrun import wait_for
 
 from weft.cli import exit_status
+from weft.clusters import torchrun
+from weft.clusters.agents.agent import RemoteAgent
+from weft.clusters.agents.session import AgentSession, Node
 from weft.clusters.base import Exited, MemberSpec
-from weft.clusters.fork_server import encode_start
+from weft.clusters.channel import Channel, Inbox
+from weft.clusters.launchers import PLAIN
 from weft.clusters.message_pipe import Pipe
-from weft.clusters.torchrun import Follower, Hello, Leader, TorchrunEnv, _without_task, differences
+from weft.clusters.torchrun import Follower, Hello, Leader, TorchrunEnv, differences
+from weft.config import Config, TaskRef
 from weft.driver.launch_consistency import fingerprint
+from weft.driver.planning.transport import pick_transport
 from weft.driver.request import make_config
-from weft.errors import ConfigError, MemberFailed
+from weft.errors import ConfigError, DeadlineExceeded, Incompatible, MemberFailed
 
 PATIENCE_S = 20.0
 
 
-def session(kind: type, rank: int = 0, world: int = 4, **state: Any) -> Any:
-    """Return a session with the given attributes, skipping the constructor because it starts a fork server."""
-    made = object.__new__(kind)
-    vars(made).update(place=TorchrunEnv(rank, world, 0, 1, "master", 29500, 0, True, "job"), **state)
-    return made
+def config(**settings: Any) -> Config:
+    return Config(task=TaskRef(name="task"), pattern="allreduce", cluster="torchrun", **{"workers": 2} | settings)
+
+
+def place(rank: int) -> TorchrunEnv:
+    return TorchrunEnv(rank, 2, rank, 2, "127.0.0.1", 0, 0, False, "job", launcher=PLAIN)
 
 
 @pytest.fixture
-def pipes() -> Iterator[tuple[Pipe, Pipe]]:
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        yield Pipe(ours), Pipe(theirs)
+def stack():
+    with ExitStack() as stack:
+        yield stack
 
 
-@pytest.mark.parametrize(("kind", "rank"), [(Leader, 0), (Follower, 1)])
-def test_several_hosts_require_insecure(kind: type, rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weft.comm.tcp.listen", lambda *_, **__: pytest.fail("the leader opened a socket"))
-    monkeypatch.setattr(Follower, "_meet", lambda *_: pytest.fail("the follower looked for the leader"))
-    remote = session(kind, rank, host="10.213.0.1")
-    with pytest.raises(ConfigError, match=r"several hosts \(this one is 10.213.0.1\).*add --insecure"):
-        remote.join({}, PATIENCE_S, insecure=False)
+@pytest.fixture
+def workers(stack) -> Mock:
+    """A stand-in for a fork server, which records commands and reports nothing."""
+    idle = stack.enter_context(closing(Inbox()))
+    return Mock(fileno=idle.fileno, messages=list)
 
 
-def test_the_leader_admits_only_the_token_and_records_every_agent() -> None:
+@pytest.fixture
+def leader(stack, workers) -> Leader:
+    """Rank 0 of two, without a fork server."""
+    return stack.enter_context(closing(type("Bare", (Leader,), {"local": workers, "_slots": 1})(place(0), [])))
+
+
+@pytest.fixture
+def connect(stack):
+    """Return a function that gives a follower's end of a new connection, and passes the other end to ``accept``."""
+
+    def connect(accept) -> Channel:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            sock = socket.create_connection(listener.getsockname(), PATIENCE_S)
+            accept(listener.accept()[0])
+        inbox = stack.enter_context(closing(Inbox()))
+        return stack.enter_context(closing(Channel(Pipe(sock), inbox, lambda *_: None)))
+
+    return connect
+
+
+@pytest.fixture
+def hello(leader, connect):
+    """Return a function that introduces a follower to the leader, and returns its channel if it is admitted."""
+
+    def hello(**changed: Any) -> Channel | None:
+        channel = connect(lambda sock: leader._greet(sock, config()))
+        said = msgspec.to_builtins(Hello(leader.launched.number, 1, 2, 1, "there", ("agent",), {}))
+        return channel if channel.call("hello", **said | changed) else None
+
+    return hello
+
+
+@pytest.mark.parametrize("kind", [Leader, Follower])
+def test_several_hosts_require_a_key_or_insecure(kind: type) -> None:
+    session = object.__new__(kind)  # it has no fork server and no inbox, so it cannot get as far as a connection
+    session.launched = torchrun.Launched(place(int(kind is Follower)))
+    session.launched.address = "10.213.0.1"
+    with pytest.raises(ConfigError, match=r"several hosts \(this one is 10.213.0.1\).*--key FILE.*add --insecure"):
+        session.join({}, config())
+
+
+def test_the_leader_admits_each_rank_of_its_run_once_and_records_its_torchrun(leader, hello) -> None:
     """A restart on any host must be recognized as the same job, so the leader records the agents of all hosts."""
-    leader = session(Leader, world=2, _token="secret", _others={}, _groups={0: 0}, agents=("here",))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        stranger, follower = (Pipe(socket.create_connection(listener.getsockname(), PATIENCE_S)) for _ in range(2))
-        with closing(stranger), closing(follower):
-            stranger.send(msgspec.to_builtins(Hello("wrong", 1, 7, ("stranger",), {"seed": "9"})))
-            follower.send(msgspec.to_builtins(Hello("secret", 1, 1, ("there",), {"seed": "1"})))
-            requests = leader._gather(listener, "answer", time.monotonic() + PATIENCE_S, PATIENCE_S)
-            with closing(leader._others[1]):
-                assert requests == {1: {"seed": "1"}}
-                assert follower.read() == [{"answer": "answer"}]
-    assert sorted(leader.agents) == ["here", "there"]
-    assert leader._groups == {0: 0, 1: 1}
+    assert not hello(number=leader.launched.number + 1, agents=["of the next run"])
+    with pytest.raises(ConfigError, match="rank 1 of 3, but rank 0 expects 2"):
+        hello(world=3)
+    assert hello()
+    assert leader.poll(PATIENCE_S) == []
+    assert not hello(agents=["second"])
+    assert leader.agents == ("agent",)
+    assert [(node.rank, node.host, node.name) for node in leader.nodes] == [(1, 1, "there")]
 
 
-def test_a_remote_worker_is_reported_by_its_global_rank(pipes: tuple[Pipe, Pipe]) -> None:
-    ours, theirs = pipes
-    theirs.send({"event": "exited", "member": 1, "code": 0, "signal": 9, "error": None})
-    assert session(Leader)._hear(3, ours) == [Exited(3, 0, 9, None)]
+def test_the_leader_names_a_rank_that_does_not_join(leader) -> None:
+    with pytest.raises(DeadlineExceeded, match="Rank 1 did not join within 0.1 s"):
+        leader.join({}, config(deadline_s=0.1))
 
 
-def test_the_leader_reports_a_lost_follower(pipes: tuple[Pipe, Pipe]) -> None:
-    ours, theirs = pipes
-    theirs.close()
-    (event,) = session(Leader, _others={3: ours}, _alive={3})._hear(3, ours)
-    assert (event.member, event.failed) == (3, True)
-    assert "The process of rank 3, which torchrun started, is gone" in event.error["message"]
+def test_a_lost_follower_is_reported_and_can_be_replaced_by_one_with_the_same_settings(leader, hello) -> None:
+    channel = hello()
+    leader.join({"torch": "2"}, config())
+    leader.place(2)
+    leader.start([MemberSpec(1, "worker", "module:entry", {"config": {"task": {"target": ""}}})], [])
+    channel.close()
+    (event,) = leader.poll(PATIENCE_S)
+    assert isinstance(event, Exited)
+    assert (event.member, event.failed, event.host, leader.capacity) == (1, True, "there", 1)
+    with pytest.raises(ConfigError, match=r"rank 1 has torch: 3 \(rank 0: 2\)"):
+        hello(request={"torch": "3"})
+    assert hello(request={"torch": "2"})
+    wait_for(lambda: not leader.poll(0) and leader.capacity == 2)
 
 
-def test_a_follower_fails_when_the_leader_is_lost(pipes: tuple[Pipe, Pipe]) -> None:
-    ours, theirs = pipes
-    theirs.close()
-    fork_server, idle = socket.socketpair()
-    follower = session(Follower, 1, _leader=ours, _pipe=Pipe(fork_server), _early=[])
-    with fork_server, idle, pytest.raises(MemberFailed, match="lost its connection to rank 0, which coordinates"):
-        follower.follow({}, lambda: False)
+def test_a_follower_uses_its_own_task_and_fails_when_the_leader_is_lost(workers, connect) -> None:
+    with RemoteAgent(workers, connect(socket.socket.close), "here", "", task={"name": "own"}) as agent:
+        payload = {"config": {"task": {"target": "of/rank_0.py:Task"}, "seed": 5}}
+        agent.obey({"do": "start", "members": [{"payload": payload}]})
+        assert workers.send.call_args.args[0]["members"][0]["payload"] == {
+            "config": {"task": {"name": "own"}, "seed": 5}
+        }
+        with pytest.raises(MemberFailed, match="the first host, which coordinates the run, is lost"):
+            agent.serve(lambda: False)
 
 
-def test_a_follower_starts_its_worker_with_its_own_task() -> None:
-    spec = _without_task(MemberSpec(1, "worker", "module:entry", {"config": {"task": "of rank 0", "seed": 5}}))
-    assert spec.payload["config"] == {"task": None, "seed": 5}
-    sent: list[dict[str, Any]] = []
-    session(Follower, 1, _send=sent.append)._obey(encode_start([spec], []), {"name": "own"})
-    assert sent[0]["members"][0]["payload"]["config"] == {"task": {"name": "own"}, "seed": 5}
+@pytest.mark.parametrize(
+    ("hosts", "device", "settings", "expected"),
+    [
+        ([0, 0], "cpu", {}, "gloo"),
+        ([0, 1], "cpu", {"insecure": True}, "gloo"),
+        ([0, 1], "cpu", {"key": "key"}, "tcp"),
+        ([0, 1], "cpu", {"key": "key", "insecure": True}, "tcp"),
+        ([0, 0, 1, 1], "cpu", {"insecure": True}, "hierarchical"),
+        ([0, 0, 1, 1], "cpu", {"key": "key"}, "hierarchical"),
+        ([0, 0, 1, 1], "cuda", {"insecure": True}, "nccl"),
+        ([0, 1], "cuda", {"key": "key"}, Incompatible("nccl .* does not encrypt.*add --insecure")),
+        ([0, 1], "cpu", {"key": "key", "link": "gloo"}, Incompatible("gloo .* does not encrypt")),
+        ([0, 0], "cpu", {"link": "shm"}, Incompatible("--link shm is not supported.*--link gloo")),
+        ([0, 0], "cpu", {"link": "inproc"}, Incompatible("--link inproc is not supported")),
+    ],
+)
+def test_the_transport_follows_the_hosts_and_the_key(hosts, device, settings, expected, stack, monkeypatch) -> None:
+    for name, value in {"RANK": "0", "WORLD_SIZE": str(len(hosts)), "MASTER_ADDR": "127.0.0.1"}.items():
+        monkeypatch.setenv(name, value)
+    session = stack.enter_context(closing(AgentSession([])))
+    session.nodes = [Node(rank, host, str(host), 1) for rank, host in enumerate(hosts)]
+    session.place(len(hosts))
+    if isinstance(expected, str):
+        assert pick_transport(config(**settings), session, len(hosts), device)[0] == expected
+    else:
+        with pytest.raises(Incompatible, match=str(expected)):
+            pick_transport(config(**settings), session, len(hosts), device)
 
 
 def request(folder: Path, comment: str = "", seed: int = 0, hidden: str = "10", run_dir: str = "run") -> dict[str, str]:
@@ -113,12 +183,13 @@ def request(folder: Path, comment: str = "", seed: int = 0, hidden: str = "10", 
     ],
     ids=["seed", "task options", "run-dir", "task source"],
 )
-def test_the_leader_rejects_a_different_request(changed: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_the_leader_rejects_a_different_request(
+    changed: dict[str, Any], message: str, tmp_path: Path, leader, hello
+) -> None:
     mine, theirs = request(tmp_path / "0"), request(tmp_path / "1", **changed)
-    stubs = {"_publish": lambda *_: None, "_gather": lambda *_: {1: theirs}}
-    leader = session(Leader, world=2, host="127.0.0.1", _token="secret", **stubs)
+    assert hello(request=theirs)
     with pytest.raises(ConfigError, match=f"started with different settings: {message}"):
-        leader.join(mine, PATIENCE_S, insecure=False)
+        leader.join(mine, config())
 
 
 def test_the_path_of_a_task_file_may_differ_between_ranks(tmp_path: Path) -> None:

@@ -23,9 +23,9 @@ def torchrun(*command: str, nproc: int = 2, options: tuple[str, ...] = (), **mor
     )
 
 
-def finished(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+def finished(process: subprocess.Popen[str], limit_s: float = LIMIT_S) -> tuple[int, str, str]:
     try:
-        out, err = process.communicate(timeout=LIMIT_S)
+        out, err = process.communicate(timeout=limit_s)
     except subprocess.TimeoutExpired:
         process.kill()
         raise

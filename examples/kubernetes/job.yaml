@@ -1,0 +1,64 @@
+# A run on two pods with two workers each. See docs/cluster.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: weft
+spec:
+  clusterIP: None # headless, so that the first pod has the name train-0.weft
+  publishNotReadyAddresses: true
+  selector:
+    job-name: train
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: weft-runs
+spec:
+  accessModes: [ReadWriteMany] # only the first pod writes, but all pods of a Job have the same volumes
+  resources:
+    requests:
+      storage: 10Gi
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  completionMode: Indexed
+  completions: 2
+  parallelism: 2
+  backoffLimit: 10
+  successPolicy: # do not wait for a pod that was down when the run finished
+    rules:
+      - succeededIndexes: "0"
+  template:
+    spec:
+      subdomain: weft
+      restartPolicy: OnFailure
+      containers:
+        - name: weft
+          image: IMAGE
+          command:
+            - sh
+            - -c
+            - |
+              timeout 300 sh -c 'until getent hosts $MASTER_ADDR; do sleep 1; done'
+              export RANK=$JOB_COMPLETION_INDEX
+              exec weft run digits --workers 4 --key /etc/weft/key --run-dir /runs/$WEFT_JOB_ID
+          env:
+            - { name: WORLD_SIZE, value: "2" } # the same as completions
+            - { name: MASTER_ADDR, value: train-0.weft }
+            - name: WEFT_JOB_ID # restarted pods resume the run of their Job
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+          resources:
+            requests: { cpu: "2", memory: 2Gi }
+          volumeMounts:
+            - { name: key, mountPath: /etc/weft, readOnly: true }
+            - { name: runs, mountPath: /runs }
+      volumes:
+        - name: key
+          secret: { secretName: weft-key, defaultMode: 256 } # 0400
+        - name: runs
+          persistentVolumeClaim: { claimName: weft-runs }
