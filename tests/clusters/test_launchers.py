@@ -120,6 +120,8 @@ def test_a_launch_is_named_by_what_lasts() -> None:
     assert (found.batch_job, found.requeued, found.rendezvous) == ("17_2", 1, "")
     assert launched_by({launchers.MARK: "job-7"}, [], 1).rendezvous == "job-7"
     assert launched_by({launchers.MARK: "none"}, [], 1).rendezvous == ""
+    uid = "c3b0ad51-0c3b-4f0e-9d7e-0f6f6f0b7a55"  # as of a Kubernetes Job
+    assert launched_by({launchers.JOB_ID: uid}, [], 1).rendezvous == uid
 
 
 # -- the address under which others reach this host

@@ -182,10 +182,10 @@ def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) 
         agents: IDs of torchrun's agent processes.
         number: Position of the run among those that this program has started, counting from 1.
     """
-    run_id = environ.get(MARK) or environ.get(JOB_ID) or "none"
+    run_id = environ.get(MARK, "none")
     return Launch(
         agents=tuple(sorted(agents)),
-        rendezvous="" if run_id == "none" or _is_random(run_id) else run_id,
+        rendezvous=environ.get(JOB_ID, "") if run_id == "none" or _is_random(run_id) else run_id,
         batch_job=batch_job(environ),
         requeued=_number(environ, "SLURM_RESTART_COUNT"),
         number=number,
