@@ -49,7 +49,7 @@ def pair(tmp_path):
 
 
 def under_torchrun(pair, tmp_path, runs):
-    """Start all ``runs`` in one launch, and compare them with the same runs on one host. Return the output."""
+    """Start all ``runs`` in one launch, and compare them with the same runs on one host. Return their plans."""
     (program := tmp_path / "program.py").write_text(PROGRAM)
     listed = json.dumps([settings | {"run_dir": name} for name, settings in runs.items()])
     done = [finished(each, 800) for each in [on_host(pair, k, [program, listed]) for k in range(2)]]
@@ -76,8 +76,8 @@ def test_every_pattern_under_torchrun_equals_one_host(pair, tmp_path):
 
 def test_a_key_encrypts_everything_but_gloo(pair, tmp_path):
     job = JOB | {"key": str(tmp_path / "weft.key")}
-    plans = under_torchrun(pair, tmp_path, {"key": job, "both": job | {"insecure": True, "link": "gloo"}})
-    assert "Traffic between hosts uses TLS." in plans["key"]
+    plans = under_torchrun(pair, tmp_path, {"tls": job, "both": job | {"insecure": True, "link": "gloo"}})
+    assert "Traffic between hosts uses TLS." in plans["tls"]
     assert "uses TLS, except that of Gloo" in plans["both"]
 
 

@@ -374,7 +374,7 @@ def srun_on_two_hosts(run_dir: Path, per_host: int, rate: str | None = None, **s
 def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     """The link is measured before the run, so the ranks meet twice in the store that rank 0 serves."""
     plan = srun_on_two_hosts(tmp_path / "run", per_host=2, collective="tree")
-    assert plan["choices"]["link"].startswith("hierarchical (several hosts")
+    assert plan["choices"]["link"].startswith("hierarchical (shared memory within a host")
     assert plan["choices"]["collective"].startswith("tree")
     assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
     sent = json.loads((tmp_path / "run" / "result.json").read_text())["bytes_sent"]
@@ -399,8 +399,10 @@ def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: d
     command = program(tmp_path, kills=[{"rank": 1, "step": 31}], restarts=1 - by_torchrun)
     code, _, err = finished(torchrun(*command, options=("--max-restarts", str(by_torchrun)), cwd=tmp_path))
     assert code == 0, err
-    assert "Worker 1 failed after step" in err
-    assert "killed by SIGKILL" in err
+    assert not by_torchrun or re.search("Worker 1 .*failed after step.*killed by SIGKILL", err), err
+    events = list(read_events(only_run(tmp_path) / "events.jsonl"))
+    assert [e.member for e in events if e.kind == "failed"] == [1]
+    assert [e.kind for e in events].count("resumed" if by_torchrun else "restarted") == 1
     assert_bit_equal(only_run(tmp_path), truth)
 
 
@@ -458,5 +460,5 @@ def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -
     script.write_text(SLOW_OF_SPEECH)
     code, _, err = finished(torchrun(str(script), "run", "digits-mlp", "--link", "shm", cwd=tmp_path))
     assert code != 0
-    assert "\nerror: --link shm is not supported for the processes that torchrun started" in err
+    assert "\nerror: --link shm is not supported for processes" in err, err
     assert "During handling" not in err, err
