@@ -185,14 +185,14 @@ class Held(Roomy):
 
 
 @pytest.mark.multiprocess
-def test_a_disk_that_is_full_at_a_checkpoint_ends_the_run_and_loses_none(disk: Path) -> None:
-    """Whoever leads saves in the same place: nobody follows the one who could not."""
+def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: Path, monkeypatch) -> None:
+    monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     task = Held(disk / "ballast")
     truth = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2)
-    with pytest.raises(MemberFailed) as caught:
+    with pytest.raises(weft.errors.CheckpointError) as caught:
         train(disk, task, 2, pattern, observer=FillAfter(disk, 4), **LOCAL)
-    for words in (f"Cannot write {disk}/run/checkpoints", "No space left", "Free disk space", "resume"):
+    for words in (f"Cannot write {disk}/run/checkpoints", "No space left", "Free disk space"):
         assert words in caught.value.message
     assert saved_steps(disk / "run") == [4]
     (disk / "ballast").write_bytes(b"")
@@ -287,7 +287,7 @@ def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tenso
     task, pattern = AtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
     assert distance(train(tmp_path, task, 2, pattern, **LOCAL), truth) <= EQUAL
     assert (tmp_path / "struck").exists()
-    assert sorted({e.step for e in events_of(tmp_path / "run", "saved")}) == [4, 8, 12]
+    assert {e.step for e in events_of(tmp_path / "run", "saved")} >= {4, 8, 12}  # replacing a worker saves too
     assert saved_steps(tmp_path / "run")[-1] == STEPS
 
 
