@@ -21,7 +21,7 @@ from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, pause_step
-from weft.errors import CheckpointError, Interrupted, MemberFailed, Paused, WeftError
+from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
 from weft.report.exporters import Observer
 
 
@@ -110,6 +110,13 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
     """
     totals, log, resizer, workers = run.log.totals, run.log, run.resizer, run.prepared.config.workers
     log_failure(failed, run.folder, log)
+    first = failed.culprit
+    if first.host and first.kind in ("DataError", "FileNotFoundError") and not (totals.step or run.saver.newest_step()):
+        run.folder.began = False  # as if the preflight, which runs on only one host, had failed
+        raise DataError(
+            f"On host {first.host}: {first.message.rstrip('.')}. Weft copies only the task file, so every host needs "
+            "the data at the same path."
+        )
     can_shrink = resizer is not None and resizer.can_shrink(workers)
     decision = run.limit.decide(failed.culprit, run.saver.newest_step(), can_shrink, run.interrupts.count > 0)
     if decision.action == "end":
