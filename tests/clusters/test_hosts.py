@@ -123,11 +123,11 @@ def test_no_port_of_a_run_answers_plaintext(hosts):
     run = Run(a, "--hosts a,b -p ps -o servers=2 --steps 400", brake=True)
     run.train()
     for host in (a, b):
-        sockets = [each for process in host.processes() for each in process.net_connections("tcp")]
-        ports = {each.laddr.port for each in sockets if each.status == "LISTEN" and each.laddr.ip != "127.0.0.1"}
+        listening = host.host.run(["ss", "-Hltn", "not src 127.0.0.1 and sport != 22"]).stdout
+        ports = [line.split()[3].rpartition(":")[2] for line in listening.splitlines()]
         assert ports
         for port in ports:
-            reply = c.host.run([sys.executable, "-c", SEND_PLAINTEXT, host.address, str(port)]).stdout.strip()
+            reply = c.host.run([sys.executable, "-c", SEND_PLAINTEXT, host.address, port]).stdout.strip()
             assert reply in ("", TLS_ALERT)
     run.finish()
     assert_equals_one_host(run.folder, "-w 1 --steps 400")

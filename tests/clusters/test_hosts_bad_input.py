@@ -66,10 +66,10 @@ def test_all_version_mismatches_are_reported_at_once(hosts):
     assert "c: It has torch 1.0 (here: " in output
 
 
-@pytest.mark.parametrize("task", ["task.py -t needs=rows.csv", "table --data rows.csv -t target=y"])
+@pytest.mark.parametrize("task", ["task.py -t needs=rows.csv", "text --data rows.csv --steps 2"])
 def test_a_data_file_is_missing(hosts, task):
     for host in hosts[:2]:
-        host.path("rows.csv").write_text("x,y\n" + "".join(f"{k / 7},{k % 2}\n" for k in range(400)))
+        host.path("rows.csv").write_text("x,y\n" + "".join(f"{k / 7},{k % 2}\n" for k in range(4000)))
     output = rejected(hosts, *task.split(), "--hosts", "a,c")
     assert "rows.csv" in output
     assert "host c" in output.lower()

@@ -77,6 +77,7 @@ def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more)
     print(run.finish(-signal.SIGKILL))
     assert_idle(b, c)
     print(output_of(b.weft(*arguments, *more.split())))
+    assert [event.values["step"] for event in events_in(copy) if event.kind == "resumed"][-1] > 0
     assert_undisturbed(copy)
     assert_clean(c)
 

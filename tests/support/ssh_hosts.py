@@ -55,7 +55,7 @@ class SshHost:
     def popen(self, command, env=None, **options) -> subprocess.Popen:
         """Start a command on this host, in the folder ``disk``."""
         env = os.environ | self.env | {"PATH": f"{self.base / 'bin'}:{os.environ['PATH']}"} | (env or {})
-        enter = ["nsenter", "--mount", f"--target={self.sshd.pid}", "env", f"--chdir={self.disk}"]
+        enter = ["nsenter", "--mount", f"--target={self.sshd.pid}", "env", "--default-signal", f"--chdir={self.disk}"]
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True} | options
         return self.host.popen([*enter, *map(str, command)], env=env, **options)
 

@@ -70,10 +70,10 @@ def output_of(process, status=0):
     return output
 
 
-def wait_until(condition, describe=lambda: "timed out"):
+def wait_until(condition, explain=lambda: "timed out"):
     until = time.monotonic() + LIMIT_S
     while not condition():
-        assert time.monotonic() < until, describe()
+        assert time.monotonic() < until, explain()
         time.sleep(0.1)
 
 
@@ -90,7 +90,8 @@ def assert_equals_one_host(folder, options):
 
 def assert_idle(*hosts):
     def running():
-        return [describe(process) for host in hosts for process in host.processes() if is_running(process)]
+        found = [describe(process) for host in hosts for process in host.processes() if is_running(process)]
+        return [each for each in found if "sshd" not in each]  # it takes minutes to notice a lost client
 
     wait_until(lambda: not running(), running)
 

@@ -1,5 +1,6 @@
 """The placement of workers and servers, compared with an exhaustive search."""
 
+import math
 from itertools import product
 
 from weft.clusters.agents.placement import place_servers, place_workers, shares_hosts
@@ -32,10 +33,10 @@ def test_replicas_are_separated_whenever_that_is_possible():
             assert separates(placed, replicas) == is_possible != shares_hosts(placed, replicas)
 
 
-def test_servers_prefer_hosts_without_workers_and_use_all_of_them():
+def test_servers_prefer_hosts_without_workers_and_minimize_the_highest_load():
     for hosts, servers in product(range(1, 5), range(8)):
         for has_workers in product([False, True], repeat=hosts):
             preferred = [host for host in range(hosts) if not has_workers[host]] or range(hosts)
             counts = list(map(place_servers(has_workers, servers, 1).count, preferred))
             assert sum(counts) == servers
-            assert max(counts) - min(counts) <= 1, (has_workers, servers)
+            assert max(counts) == math.ceil(servers / len(counts))
