@@ -5,7 +5,7 @@ import json
 import sys
 
 import pytest
-from tests.support.ssh_runs import Run, assert_clean, assert_equals_one_host, hosts, output_of  # noqa: F401
+from tests.support.ssh_runs import Run, assert_clean, assert_equals_one_host, output_of
 from tests.support.tiers import rest_full
 
 from weft.finished_run.difference import final_parameters
@@ -110,7 +110,6 @@ def test_hosts_without_workers_run_the_servers(hosts):
 def test_probe_and_compare_use_the_network(hosts, command, expected):
     with openings_on(hosts[1]) as openings:
         output = output_of(hosts[0].weft(*command.split(), "--hosts", "a,b"))
-    print(output)
     assert expected in output
     assert "failed" not in output
     assert openings == {TLS_HANDSHAKE}
@@ -120,7 +119,7 @@ def test_probe_and_compare_use_the_network(hosts, command, expected):
 def test_no_port_of_a_run_answers_plaintext(hosts):
     """Without a key, a process would greet each new connection with a HELLO frame."""
     a, b, c = hosts
-    run = Run(a, "--hosts a,b -p ps -o servers=2 --steps 400", brake=True)
+    run = Run(a, "--hosts a,b -p ps -o servers=2 --steps 200", brake=True)
     run.train()
     for host in (a, b):
         listening = host.host.run(["ss", "-Hltn", "not src 127.0.0.1 and sport != 22"]).stdout
@@ -130,4 +129,4 @@ def test_no_port_of_a_run_answers_plaintext(hosts):
             reply = c.host.run([sys.executable, "-c", SEND_PLAINTEXT, host.address, port]).stdout.strip()
             assert reply in ("", TLS_ALERT)
     run.finish()
-    assert_equals_one_host(run.folder, "-w 1 --steps 400")
+    assert_equals_one_host(run.folder, "-w 1 --steps 200")

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.ssh_runs import Run, assert_clean, hosts, output_of  # noqa: F401
+from tests.support.ssh_runs import assert_clean, output_of
 
 import weft
 
@@ -17,7 +17,6 @@ def rejected(hosts, *options, status=2, env=None):
     """Return the output of a run that must fail, on one line."""
     a = hosts[0]
     output = output_of(a.weft("run", *options, "--run-dir", "run", env=env), status)
-    print(output)
     assert "Traceback" not in output
     assert not a.path("run").exists()
     assert_clean(*hosts)

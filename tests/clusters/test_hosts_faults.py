@@ -3,7 +3,6 @@
 import shlex
 import signal
 import time
-from pathlib import Path
 
 import pytest
 from tests.support.ssh_runs import (
@@ -12,16 +11,14 @@ from tests.support.ssh_runs import (
     assert_equals_one_host,
     assert_idle,
     events_in,
-    hosts,  # noqa: F401
     output_of,
     step_in,
-    wait_until,
 )
 from tests.support.tiers import rest_full
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts]
 
-STEPS = "--steps 400"  # at least 80 s while the brake is on
+STEPS = "--steps 200"  # at least 40 s while the brake is on
 PATTERNS = ["allreduce", "pipeline -o microbatches=3", "ps -o servers=3 -o replicas=2"]
 
 
@@ -44,7 +41,6 @@ def test_a_run_survives_the_loss_of_a_host_and_its_disk(hosts, pattern):
     b.destroy()
     run.wait_until(lambda: [copy["host"] for copy in run.events("copied")] == ["b", "c"])
     output = run.finish()
-    print(output)
     assert "host b" in output.lower()
     assert_undisturbed(run.folder)
     assert_clean(a, c)
@@ -59,7 +55,7 @@ def test_a_rebooted_host_is_taken_back(hosts, pattern):
     c.boot()
     c.connect(True)
     run.wait_until(lambda: len(run.events("resized")) > 1)
-    print(run.finish())
+    run.finish()
     assert [each["workers"] for each in run.events("resized")] == [2, 3]
     assert_undisturbed(run.folder)
     assert_clean(*hosts)
@@ -72,11 +68,11 @@ def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more)
     (copied,) = run.events("copied")
     _, *arguments = shlex.split(copied["command"])
     copy = b.path(arguments[-1])
-    run.wait_until(lambda: step_in(copy) >= 20)
+    run.wait_until(lambda: step_in(copy) >= 12)
     a.destroy()
-    print(run.finish(-signal.SIGKILL))
+    run.finish(-signal.SIGKILL)
     assert_idle(b, c)
-    print(output_of(b.weft(*arguments, *more.split())))
+    output_of(b.weft(*arguments, *more.split()))
     assert [event.values["step"] for event in events_in(copy) if event.kind == "resumed"][-1] > 0
     assert_undisturbed(copy)
     assert_clean(c)
@@ -90,7 +86,7 @@ def test_a_partition_gives_one_final_model(hosts, isolated):
     run.wait_until(lambda: run.events("resized"))
     hosts[isolated].connect(True)
     run.wait_until(lambda: run.events("resized")[-1]["workers"] == 3)
-    print(run.finish())
+    run.finish()
     assert_idle(*hosts)
     assert [path.parent for host in hosts for path in host.path().rglob("result.json")] == [run.folder]
     assert_undisturbed(run.folder)
@@ -102,7 +98,7 @@ def test_ending_the_launcher_ends_everything_and_the_run_resumes(hosts, number, 
     a = hosts[0]
     run = training(a, names="a,b")
     run.process.send_signal(number)
-    print(output_of(run.process, status))
+    output_of(run.process, status)
     assert_idle(*hosts)
     run.brake.unlink()
     assert "Host b runs worker" in output_of(a.weft("resume", "run"))

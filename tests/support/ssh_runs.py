@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 import functools
-import shutil
 import tempfile
 import time
 from pathlib import Path
 
-import pytest
 from tests.support.command_line import weft_command
 from tests.support.processes import describe, is_running
 from tests.support.reference import distance
-from tests.support.ssh_hosts import ssh_hosts
 
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
 
 TASK = Path(__file__).with_name("portable_task.py")
 LIMIT_S = 150.0
-
-
-@pytest.fixture
-def hosts(tmp_path):
-    """Three hosts, of which only the first has the task file."""
-    with ssh_hosts(tmp_path, 3) as made:
-        shutil.copy(TASK, made[0].path("task.py"))
-        yield made
 
 
 class Run:
