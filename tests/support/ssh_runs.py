@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 import functools
-import shutil
 import tempfile
 import time
 from pathlib import Path
 
-import pytest
 from tests.support.command_line import weft_command
 from tests.support.processes import describe, is_running
 from tests.support.reference import distance
-from tests.support.ssh_hosts import ssh_hosts
 
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
 
 TASK = Path(__file__).with_name("portable_task.py")
 LIMIT_S = 150.0
-
-
-@pytest.fixture
-def hosts(tmp_path):
-    """Three hosts, of which only the first has the task file."""
-    with ssh_hosts(tmp_path, 3) as made:
-        shutil.copy(TASK, made[0].path("task.py"))
-        yield made
 
 
 class Run:
@@ -70,10 +59,10 @@ def output_of(process, status=0):
     return output
 
 
-def wait_until(condition, describe=lambda: "timed out"):
+def wait_until(condition, explain=lambda: "timed out"):
     until = time.monotonic() + LIMIT_S
     while not condition():
-        assert time.monotonic() < until, describe()
+        assert time.monotonic() < until, explain()
         time.sleep(0.1)
 
 
@@ -90,7 +79,8 @@ def assert_equals_one_host(folder, options):
 
 def assert_idle(*hosts):
     def running():
-        return [describe(process) for host in hosts for process in host.processes() if is_running(process)]
+        found = [describe(process) for host in hosts for process in host.processes() if is_running(process)]
+        return [each for each in found if "sshd" not in each]  # it takes minutes to notice a lost client
 
     wait_until(lambda: not running(), running)
 
