@@ -61,6 +61,22 @@ def test_a_rebooted_host_is_taken_back(hosts, pattern):
     assert_clean(*hosts)
 
 
+def test_a_host_that_returns_without_its_data_is_left_out(hosts):
+    a, _, c = hosts
+    for host in hosts:
+        host.path("data").touch()
+    run = training(a, "allreduce -t needs=data")
+    c.destroy()
+    run.wait_until(lambda: run.events("resized"))
+    c.boot()
+    c.connect(True)
+    run.wait_until(lambda: len(run.events("resized")) > 2)
+    assert "data" in run.events("failed")[-1]["cause"]
+    run.finish()
+    assert [each["workers"] for each in run.events("resized")] == [2, 3, 2]
+    assert_undisturbed(run.folder)
+
+
 @pytest.mark.parametrize(("pattern", "more"), list(zip(PATTERNS, ["", "--hosts b,c", ""])))
 def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more):
     a, b, c = hosts
@@ -69,6 +85,8 @@ def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more)
     _, *arguments = shlex.split(copied["command"])
     copy = b.path(arguments[-1])
     run.wait_until(lambda: step_in(copy) >= 12)
+    seen = step_in(copy)  # events arrive ahead of their snapshot, which is complete once later events follow
+    run.wait_until(lambda: step_in(copy) > seen)
     a.destroy()
     run.finish(-signal.SIGKILL)
     assert_idle(b, c)

@@ -39,4 +39,5 @@ def test_servers_prefer_hosts_without_workers_and_minimize_the_highest_load():
             preferred = [host for host in range(hosts) if not has_workers[host]] or range(hosts)
             counts = list(map(place_servers(has_workers, servers, 1).count, preferred))
             assert sum(counts) == servers
+            assert min(counts) == servers // len(counts)
             assert max(counts) == math.ceil(servers / len(counts))

@@ -15,13 +15,15 @@ def place_workers(slots: Sequence[int], workers: int) -> list[int]:
 def place_servers(has_workers: Sequence[bool], servers: int, replicas: int) -> list[int]:
     """Return the host of each server, preferring hosts without workers.
 
-    A shard's replicas are on consecutive servers, wrapping around at the end. The hosts are therefore used in rounds of
-    nearly equal length, which separates the replicas whenever any placement does.
+    A shard's replicas are on consecutive servers, wrapping around at the end. If taking turns puts two on one host,
+    the hosts are used in rounds of nearly equal length, which separates the replicas whenever any placement does.
     """
     hosts = sorted(range(len(has_workers)), key=lambda host: has_workers[host])
     for count in range(has_workers.count(False) or len(hosts), len(hosts) + 1):
+        if not shares_hosts(in_turn := [hosts[server % count] for server in range(servers)], replicas):
+            return in_turn
         rounds = -(-servers // count)
-        if not rounds or servers // rounds >= replicas:
+        if servers // rounds >= replicas:
             break
     return [host for turn in range(rounds) for host in hosts[: (servers + rounds - 1 - turn) // rounds]]
 

@@ -19,12 +19,12 @@ import msgspec
 from weft.clusters.agents import placement
 from weft.clusters.agents.agent import Agent
 from weft.clusters.agents.remote_storage import StorageServer
-from weft.clusters.base import Exited, LinkSpec, MemberSpec, Session, SessionEvent, StopRequested
+from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server import STOP, encode_start
 from weft.clusters.fork_server_client import ProcessSession, here, translate
 from weft.config import DATA, RunFolder
-from weft.errors import MemberFailed
+from weft.errors import CommError, MemberFailed, from_wire
 from weft.machine.descriptors import wait_ready
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
 
@@ -40,6 +40,7 @@ class Node:
         slots: The number of workers that the agent can run.
         channel: The connection to the agent, or None if it is part of the launcher.
         running: The processes that the agent has started and that have not exited.
+        is_on_trial: Whether it joined a run in progress and has not trained yet. An error there only drops the host.
     """
 
     rank: int
@@ -48,6 +49,7 @@ class Node:
     slots: int
     channel: Channel | None = None
     running: set[int] = field(default_factory=set)
+    is_on_trial: bool = False
 
 
 class AgentSession(Session):
@@ -102,13 +104,14 @@ class AgentSession(Session):
             if node.channel.lost:
                 self._drop(node, node.channel.lost)
 
-    def _drop(self, node: Node, why: str) -> None:
+    def _drop(self, node: Node, why: str, may_return: bool = True) -> None:
         assert node.channel is not None
         node.channel.close()
         self.nodes = [each for each in self.nodes if each is not node]
         self.change = f"host {node.name} was lost"
         self._lose(node, why)
-        self.on_lost(node)
+        if may_return:
+            self.on_lost(node)
 
     def _lose(self, node: Node, why: str) -> None:
         self._lost += [Exited(member, 1, signal.SIGKILL, host=node.name, lost=why) for member in sorted(node.running)]
@@ -271,11 +274,14 @@ class AgentSession(Session):
         events: list[SessionEvent] = []
         for sender, message in [*own, *self.inbox.take()]:
             if isinstance(sender, Node):
+                sender.is_on_trial = self._storage is not None
                 self.add(sender)
             elif (node := next((each for each in self.nodes if each.channel is sender), None)) is None:
                 continue
             elif message is None:
                 self._drop(node, sender.lost)
+            elif node.is_on_trial and (error := message.get("error")) and not isinstance(from_wire(error), CommError):
+                self._drop(node, f"it cannot train: {error['message']}", may_return=False)
             else:
                 events.append(self._translate(node, message))
         events, self._lost = [*events, *self._lost], []
@@ -283,6 +289,8 @@ class AgentSession(Session):
 
     def _translate(self, node: Node, message: dict[str, Any]) -> SessionEvent:
         event = StopRequested(node.rank) if message["event"] == "stop" else translate(message)
+        if isinstance(event, Message) and event.data.get("event", {}).get("kind") == "ticks":
+            node.is_on_trial = False
         if isinstance(event, Exited):
             node.running.discard(event.member)
             return dataclasses.replace(event, host=node.name if node.channel or self.spans_hosts else "")

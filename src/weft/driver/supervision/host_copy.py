@@ -54,8 +54,9 @@ class HostCopy:
     def _run(self) -> None:
         pause_s, has_warned = 0.0, False
         while self._pause(pause_s):
-            begun = time.monotonic()
             try:
+                self._choose_holder()
+                begun = time.monotonic()
                 self._update()
                 pause_s, has_warned = max(POLL_S, (time.monotonic() - begun) / NETWORK_SHARE), False
             except ConnectionError:  # the run reports the lost host, and the next update chooses another
@@ -66,6 +67,7 @@ class HostCopy:
                 pause_s, has_warned = RETRY_S, True
         if self.folder.result() is None:
             with contextlib.suppress(OSError, WeftError):
+                self._choose_holder()
                 self._update()
                 if self._path:
                     self._call("release")
@@ -91,8 +93,6 @@ class HostCopy:
         return self._holder.channel.call(op, **args)
 
     def _update(self) -> None:
-        if self._holder not in self.session.nodes:
-            self._choose_holder()
         if not self._path:
             return
         paths = list_checkpoints(self.folder.checkpoints)
@@ -116,6 +116,8 @@ class HostCopy:
         return snapshot.step > self._step and all(path.name in self._sent for path in needed)
 
     def _choose_holder(self) -> None:
+        if self._holder in self.session.nodes:
+            return
         self._holder, self._path, self._sent, self._step = self.session.copy_holder(), "", {}, 0
         if (holder := self._holder) is None:
             return
