@@ -44,7 +44,7 @@ HOLDING = """
     def loss(self, model, batch, loss=loss):
         import pathlib, time
 
-        hold, sent = pathlib.Path("hold"), pathlib.Path("site.state/sent.jsonl")
+        hold, sent = pathlib.Path("hold"), pathlib.Path("own.state/sent.jsonl")
         if hold.exists() and sent.read_text().count('"Update"') == int(hold.read_text()):
             print("holding", flush=True)
             while hold.exists():
@@ -261,7 +261,7 @@ def test_bad_input_is_explained_and_the_other_sites_continue(parties):
         ([north("impostor.toml", server_key="unknown.key.pub")], 2, "does not have the key in 'unknown.key.pub'"),
         ([north("misspelled.toml", min_exampels=5)], 2, "min_examples"),
         ([north("missing.toml", csv="missing.csv")], 2, "missing.csv"),
-        ([north("checked.toml"), "--check"], 0, "local round ok"),
+        ([north("checked.toml", state="checked.state"), "--check"], 0, "local round ok"),
         ([north()], 0, "the run has ended"),
     ]
     script = [sys.executable, "-c", COMMANDS, json.dumps([["site", *arguments] for arguments, _, _ in cases])]

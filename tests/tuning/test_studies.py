@@ -157,6 +157,7 @@ import contextlib, os, time, torch
 from weft.tasks.digits import DigitsMLP
 
 def rate(step):
+    time.sleep(0.02)  # leaves time for a snapshot
     if step == 30:
         with contextlib.suppress(FileExistsError):
             os.symlink(str(os.getpid()), os.path.join(os.path.dirname(__file__), "stalled"))
@@ -186,7 +187,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
 
         try:
             until = time.monotonic() + 120
-            while not (tmp_path / "stalled").is_symlink():
+            while not ((tmp_path / "stalled").is_symlink() and any(tmp_path.glob("**/checkpoints/step-*"))):
                 assert time.monotonic() < until
                 assert first.poll() is None
                 time.sleep(0.05)
@@ -200,7 +201,8 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
         ("finished", 0),
     ]
     assert [len(events_of(found.run_dir(trial), "finished")) for trial in found.trials] == [1, 1, 1]
-    assert [event.values["step"] for event in events_of(found.run_dir(found.trials[0]), "resumed")] == [25]
+    (resumed,) = events_of(found.run_dir(found.trials[0]), "resumed")
+    assert 0 < resumed.values["step"] <= 30
     assert_as_undisturbed(found, found.trials[0], tmp_path / "again")
     if database:
         recorded = optuna.load_study(study_name="first", storage=where.partition("#")[0]).trials

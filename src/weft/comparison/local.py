@@ -56,6 +56,7 @@ class ThisMachine:
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
         given = {"partition": "shuffle", "batch": None, **settings}
+        given["restarts"] = 0  # a restart or a resize would distort the measurement
         return make_config(self.task, pattern, self.cluster, self.task_options, options, workers=self.workers, **given)
 
 

@@ -91,6 +91,7 @@ class Saver:
     def __init__(self, job: Job, reporter: Reporter) -> None:
         self.job, self.reporter = job, reporter
         self.timer = SaveTimer(job.saving.nbytes, job.saving.in_memory, job.mtbf_s) if job.saving.is_adaptive else None
+        self.links: list[Link] = []  # all of this process's links
         self._has_warned = False  # about the disk, since it last worked
 
     def is_snapshot_due(self) -> bool:
@@ -116,11 +117,14 @@ class Saver:
     def snapshot(self, point: SafePoint, link: Link, scores: Scores) -> None:
         """Take an adaptive save: a snapshot, or a checkpoint if there is no memory for one."""
         assert self.timer is not None
+        sent = [(each.traffic, each.traffic.bytes_sent) for each in self.links]
         begun, parts, known = time.perf_counter(), point.parts(), self._describe(point, scores)
         if self.timer.in_memory:
             is_saved = self._save_to_memory(point, link, parts, known)
         else:
             is_saved = self._save_to_disk(point, link, parts, known) is None
+        for traffic, before in sent:  # otherwise the bytes that a run reports would depend on timing
+            traffic.bytes_sent = before
         self.timer.record(time.perf_counter() - begun if is_saved else None)
 
     def _describe(self, point: SafePoint, scores: Scores, also_kept: Best | None = None) -> dict[str, Any]:

@@ -167,6 +167,7 @@ def work(seat: ProcessHandle) -> None:
             return FaultyLink(formed, left, step=lambda: reporter.step + 1, rank=rank) if left else formed
 
         at_end.callback(reporter.close)  # report all completed steps, even after an error
+        saver.links = list(links.values())
         world = links.pop(WORLD, None) or SoloLink()
         context = Context(
             task=task,

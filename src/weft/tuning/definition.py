@@ -86,6 +86,7 @@ class RunArguments(NamedTuple):
         if task_class is not None:
             task, options = construct(task_class, options, f"task {task_class.__name__!r}"), {}
         settings: dict[str, Any] = {"partition": "shuffle", "batch": None, "workers": 1, **self.settings}
+        settings["restarts"] = 0  # the study resumes a killed trial itself, and never with fewer workers
         pattern = settings.pop("pattern", DEFAULT_PATTERN)
         return make_config(
             task, pattern, "local", options, parse_assignments(self.pattern_options, "pattern"), **settings
