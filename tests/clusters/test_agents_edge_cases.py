@@ -7,7 +7,6 @@ import sys
 import msgspec
 import pytest
 from tests.support.ssh_runs import TASK, Run, assert_clean, assert_equals_one_host, output_of
-from tests.support.ssh_runs import hosts as hosts
 
 from weft.clusters.agents.kept_copy import KeptCopy
 from weft.clusters.agents.session import AgentSession

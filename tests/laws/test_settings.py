@@ -145,6 +145,8 @@ PATTERN_CHANGES["federated"] = {
     "partial": "true",
     "devices": "phones",
     "personal": "tune",
+    "privacy": "client",
+    "secure": "true",
 }
 PATTERN_CHANGES["gossip"] = {
     "combine": "median",
