@@ -74,13 +74,35 @@ class LinkSpec:
 
 
 @dataclass(frozen=True)
+class Streams:
+    """The standard streams of a process that runs a user's program. They imitate those of the launcher.
+
+    Attributes:
+        terminals: Whether stdin, stdout and stderr are terminals.
+        size: The rows and columns of the terminal.
+        is_merged: Whether stdout and stderr lead to the same place, so that their order must be kept.
+    """
+
+    terminals: tuple[bool, bool, bool] = (False, False, False)
+    size: tuple[int, int] = (24, 80)
+    is_merged: bool = False
+
+
+@dataclass(frozen=True)
 class MemberSpec:
+    """The description of one process to start.
+
+    With ``streams``, the process behaves like a program of its own. It has a process group and default signal handlers,
+    its output arrives unchanged as ``Printed`` events, and it ends with Python's normal shutdown.
+    """
+
     member: int
     role: str
     entry: str
     payload: dict[str, Any]
     incarnation: int = 0  # number of times this process has been respawned
     imports: tuple[str, ...] = ()  # modules to import once in the fork server, before forking
+    streams: Streams | None = None
 
     @property
     def device(self) -> str:
@@ -137,6 +159,15 @@ class Output:
 
     member: int
     text: str
+
+
+@dataclass(frozen=True)
+class Printed:
+    """Bytes that a process with ``Streams`` wrote to stdout (``stream`` is 1) or stderr (2)."""
+
+    member: int
+    stream: int
+    data: bytes
 
 
 @dataclass(frozen=True)
@@ -210,7 +241,7 @@ class ListenAddresses:
     addresses: dict[int, tuple[str, int]]
 
 
-SessionEvent = Message | Output | Exited | Frozen | ProcessSnapshot | StopRequested | ListenAddresses
+SessionEvent = Message | Output | Printed | Exited | Frozen | ProcessSnapshot | StopRequested | ListenAddresses
 
 
 class Session(ABC):
@@ -276,6 +307,10 @@ class Session(ABC):
     @abstractmethod
     def request_stop(self) -> None:
         """Ask every process to stop at its next safe point."""
+
+    def signal(self, number: int) -> None:
+        """Send a signal to every process."""
+        raise NotImplementedError
 
     @abstractmethod
     def ask(self) -> None:

@@ -4,7 +4,8 @@ The fork server never runs tensor operations, because forked children hang if th
 pools. It forks from its main thread, because the parent-death signal fires when the forking *thread* exits. To avoid
 orphan processes, the fork server exits when the launcher does, and the workers exit when the fork server does.
 
-Run it as ``python -m weft.clusters.fork_server FD PARENT_PID``, where FD is a socket connected to the launcher.
+Run it as ``python -m weft.clusters.fork_server FD PARENT_PID [bare]``, where FD is a socket connected to the launcher.
+A bare server imports neither torch nor NumPy, so that a user's script can configure them as in a new interpreter.
 ``ProcessSession`` is the client that sends it commands and receives its events.
 """
 
@@ -22,7 +23,8 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import msgspec
@@ -32,7 +34,7 @@ from weft.clusters.gateway import LauncherStore
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.clusters.respawn_state import RespawnState
-from weft.clusters.worker_output import OutputDecoder, output_pipe
+from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
@@ -50,6 +52,7 @@ ASK = signal.SIGUSR2  # makes a process dump its stack, even inside a call that 
 ASK_S = 0.5  # timeout for stack dumps
 QUIET_S = 0.05  # a stack dump counts as complete after this long without new output
 FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
+BARE = "bare"
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
@@ -246,6 +249,11 @@ class ForkedProcessHandle(ProcessHandle):
         transport, rank = self._place(group)
         return transport.endpoint(rank, self.spec.incarnation)
 
+    def rendezvous(self) -> tuple[LauncherStore, LinkSpec]:
+        """Return the launcher's store and the group's description, for a process that opens its own links."""
+        transport, _ = self._place(WORLD)
+        return transport.launcher_store, transport.spec
+
     def _place(self, group: str) -> tuple[GroupTransport, int]:
         for transport in self._transports:
             rank = transport.spec.rank_of(self.spec.member)
@@ -259,10 +267,20 @@ class Child:
     member: int
     pid: int
     pipe: Pipe
-    output: int  # read end of its stdout and stderr
+    captures: list[Capture]  # of its stdout and stderr
     answers: int  # read end of the pipe for stack dumps
-    printed: OutputDecoder = field(default_factory=OutputDecoder)
+    has_group: bool  # whether it leads a process group
     error: dict[str, Any] | None = None
+
+    def close(self) -> None:
+        self.pipe.close()
+        for fd in (self.answers, *(capture.fd for capture in self.captures)):
+            os.close(fd)
+
+    def kill_group(self) -> None:
+        if self.has_group:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
 
 
 class ForkServer:
@@ -327,9 +345,9 @@ class ForkServer:
             if command["do"] == "start":
                 self._start(command)
             elif command["do"] == "start again":
-                self._respawn_child(MemberSpec(**command["members"][0]))
+                self._respawn_child(msgspec.convert(command["members"][0], MemberSpec))
             elif command["do"] == "path":
-                sys.path[:] = command["path"]
+                sys.path[:] = command["path"] or sys.path
                 importlib.invalidate_caches()
                 self.preload = command["preload"]
                 with contextlib.suppress(OSError):  # if the folder was removed, stay in the current one
@@ -360,7 +378,7 @@ class ForkServer:
                 self.launcher.send({"event": "listens", "addresses": transport.addresses()})
         numbers = [member["member"] for member in command["members"]]
         self.board, self.kept, self.pids = CallBoard(numbers), RespawnState(numbers), {}
-        members = [MemberSpec(**member) for member in command["members"]]
+        members = msgspec.convert(command["members"], list[MemberSpec])
         self._import(*(module for member in members for module in member.imports))
         for member in members:
             self._fork(member)
@@ -378,7 +396,8 @@ class ForkServer:
 
     def _fork(self, spec: MemberSpec) -> None:
         ours, theirs = socket.socketpair()
-        out_read, out_write = output_pipe()
+        captures = open_captures(spec.streams, has_stdin=spec.member == 0)
+        ends = [fd for capture in captures for fd in (capture.fd, capture.child_fd)]
         answers_read, answers_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         sys.stdout.flush()
         sys.stderr.flush()
@@ -386,32 +405,36 @@ class ForkServer:
         try:
             pid = os.fork()
         except OSError as error:
-            for fd in (out_read, out_write, answers_read, answers_write, ours.detach(), theirs.detach()):
+            for fd in (*ends, answers_read, answers_write, ours.detach(), theirs.detach()):
                 os.close(fd)
             raise WeftError(f"Cannot start process {spec.member}: {error.strerror}.") from error
         if pid == 0:
             die_with_parent(parent)
-            os.dup2(out_write, 1)
-            os.dup2(out_write, 2)
-            for fd in (out_write, out_read, answers_read, self.wake_read):
+            if spec.member:
+                ends.append(nothing := os.open(os.devnull, os.O_RDONLY))
+                os.dup2(nothing, 0)
+            for capture in captures:
+                for stream in capture.streams:
+                    os.dup2(capture.child_fd, stream)
+            for fd in (*ends, answers_read, self.wake_read):
                 os.close(fd)
             ours.close()
             for child in self.children.values():
-                child.pipe.close()
-                os.close(child.output)
-                os.close(child.answers)
+                child.close()
             self.launcher.close()
             self.selector.close()
             standing = namespace_for(spec.member, self.standings)
-            run_child(spec, Pipe(theirs), self.transports, self.board, self.kept, answers_write, standing)
+            run = run_child if spec.streams is None else run_program
+            run(spec, Pipe(theirs), self.transports, self.board, self.kept, answers_write, standing)
         theirs.close()
-        os.close(out_write)
         os.close(answers_write)
-        child = Child(spec.member, pid, Pipe(ours), out_read, answers_read)
+        child = Child(spec.member, pid, Pipe(ours), captures, answers_read, has_group=spec.streams is not None)
         self.children[pid] = child
         self.pids[spec.member] = pid
         self.selector.register(child.pipe, selectors.EVENT_READ, lambda: self._on_message(child))
-        self.selector.register(out_read, selectors.EVENT_READ, lambda: self._on_output(child))
+        for capture in captures:
+            os.close(capture.child_fd)
+            self.selector.register(capture.fd, selectors.EVENT_READ, partial(self._on_output, child, capture))
 
     def _ask(self) -> None:
         """Send a stack trace of each child to the launcher.
@@ -465,16 +488,16 @@ class ForkServer:
             else:
                 self.launcher.send({"event": "message", "member": child.member, "data": message})
 
-    def _on_output(self, child: Child) -> bool:
+    def _on_output(self, child: Child, capture: Capture) -> bool:
         """Forward the child's output. Return True if more may be available."""
-        if text := child.printed.read(child.output):
-            self._send_output(child, text)
-        if child.printed.ended:
-            self.selector.unregister(child.output)
-        return bool(text) and not child.printed.ended
+        self._send_output(child, output := capture.read())
+        if capture.ended:
+            self.selector.unregister(capture.fd)
+        return bool(output) and not capture.ended
 
-    def _send_output(self, child: Child, text: str) -> None:
-        self.launcher.send({"event": "output", "member": child.member, "text": text})
+    def _send_output(self, child: Child, output: dict[str, Any] | None) -> None:
+        if output:
+            self.launcher.send(output | {"member": child.member})
 
     def _on_child_ended(self) -> None:
         with contextlib.suppress(BlockingIOError):
@@ -496,18 +519,15 @@ class ForkServer:
         for transport in self.transports:
             transport.mark_dead(child.member)
         self._forward(child, child.pipe.drain())
-        registered = self.selector.get_map()
-        if child.output in registered:
-            while self._on_output(child):
+        child.kill_group()
+        for capture in child.captures:
+            while not capture.ended and self._on_output(child, capture):
                 pass
-        if text := child.printed.end():
-            self._send_output(child, text)
-        for source in (child.pipe, child.output):
+            self._send_output(child, capture.end())
+        for source in (child.pipe, *(capture.fd for capture in child.captures)):
             if source in self.selector.get_map():
                 self.selector.unregister(source)
-        child.pipe.close()
-        os.close(child.output)
-        os.close(child.answers)
+        child.close()
         number = os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0
         code = os.WEXITSTATUS(status) if os.WIFEXITED(status) else 1
         self.launcher.send(
@@ -579,24 +599,55 @@ def run_child(
         os._exit(code)
 
 
+def run_program(
+    spec: MemberSpec,
+    pipe: Pipe,
+    transports: Sequence[GroupTransport],
+    board: CallBoard,
+    kept: RespawnState,
+    answers: int,
+    standing: NetworkNamespace | None,
+) -> NoReturn:
+    """Run the entry point of a child with ``Streams``. The child leaves through Python's normal shutdown."""
+    os.setpgid(0, 0)
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    if standing is not None:
+        for transport in transports:
+            transport.launcher_store.keep_open()  # the gateway cannot be reached from another namespace
+            transport.spec = replace(transport.spec, host=standing.address)
+        standing.enter()
+    resolve(spec.entry)(ForkedProcessHandle(spec, pipe, transports, board, kept, answers))
+    sys.exit(0)
+
+
 def main() -> None:
-    fd, parent = int(sys.argv[1]), int(sys.argv[2])
+    fd, parent, is_bare = int(sys.argv[1]), int(sys.argv[2]), BARE in sys.argv[3:]
     die_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
-    survive_sigterm()
-    launcher = Pipe(socket.socket(fileno=fd))
-    with importing():
-        import torch
-
-    torch.set_num_threads(1)
+    launcher, pid = Pipe(socket.socket(fileno=fd)), os.getpid()
+    os.set_inheritable(fd, False)
+    if is_bare:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    else:
+        survive_sigterm()
+        with importing():
+            import torch
+        torch.set_num_threads(1)
     fork_server = ForkServer(launcher)
     try:
-        fork_server.warm_up()
+        if not is_bare:
+            fork_server.warm_up()
         fork_server.serve()
     except Closed:
+        if os.getpid() != pid:  # a child that has lost the fork server
+            os._exit(1)
         for child in fork_server.children.values():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child.pid, signal.SIGKILL)
+            child.kill_group()
         fork_server._close_transports()
         os._exit(0)  # the launcher is waiting, and interpreter shutdown is slow with torch loaded
 

@@ -25,11 +25,12 @@ from weft.clusters.base import (
     MemberSpec,
     Message,
     Output,
+    Printed,
     ProcessSnapshot,
     Session,
     SessionEvent,
 )
-from weft.clusters.fork_server import STOP, encode_start
+from weft.clusters.fork_server import BARE, STOP, encode_start
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.errors import MemberFailed, from_wire
@@ -40,10 +41,18 @@ REST_S = 10.0  # the server replies only after its imports, which a new server w
 
 
 class ProcessSession(Session):
-    """A session backed by one fork server. ``env`` holds extra environment variables for its processes."""
+    """A session backed by one fork server.
 
-    def __init__(self, preload: Sequence[str], env: Mapping[str, str] | None = None) -> None:
-        self._preload, self._env = preload, env or {}
+    Args:
+        preload: The modules to import besides torch, or None for a bare server, which runs users' scripts.
+        env: Extra environment variables for the processes.
+        shares_stdin: Whether process 0 reads this process's standard input.
+    """
+
+    def __init__(
+        self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None, shares_stdin: bool = False
+    ) -> None:
+        self._preload, self._env, self._shares_stdin = preload, env or {}, shares_stdin
         self._spawn(hash_seed_for(os.environ))
         # Share our sys.path, so that a task passed as an object can be imported there.
         self.send(path_command(preload))
@@ -54,17 +63,18 @@ class ProcessSession(Session):
         ours, theirs = socket.socketpair()
         # BLAS and OpenMP create threads when they are loaded, and the fork server must stay single-threaded.
         own = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-        own[HASH_SEED] = str(hash_seed)
         if "OMP_WAIT_POLICY" not in os.environ:
             # By default, an idle OpenMP thread spins for 3 ms on a core that another worker needs.
             own["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")
         command = [sys.executable, "-m", "weft.clusters.fork_server", str(theirs.fileno()), str(os.getpid())]
+        if self._preload is None:
+            command, own = [sys.executable, "-u", *command[1:], BARE], {}
         self._process = subprocess.Popen(
             command,
             pass_fds=[theirs.fileno()],
-            env={**os.environ, **self._env, **own},
+            env={**os.environ, **self._env, **own, HASH_SEED: str(hash_seed)},
             start_new_session=True,
-            stdin=subprocess.DEVNULL,
+            stdin=None if self._shares_stdin else subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,  # worker output arrives as events
             stderr=None if sys.stderr else subprocess.DEVNULL,
         )
@@ -104,7 +114,10 @@ class ProcessSession(Session):
         return True
 
     def request_stop(self) -> None:
-        self.send({"do": "signal", "signal": int(STOP)})
+        self.signal(STOP)
+
+    def signal(self, number: int) -> None:
+        self.send({"do": "signal", "signal": int(number)})
 
     def ask(self) -> None:
         self.send({"do": "ask"})
@@ -187,15 +200,18 @@ class ProcessSession(Session):
         return MemberFailed(f"The supervisor of the workers (pid {self._process.pid}) died: {cause}.", cause=cause)
 
 
-def path_command(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
+def path_command(preload: Sequence[str] | None, folder: str = "") -> dict[str, Any]:
     """Return the fork server command that sets the workers' ``sys.path``, working directory and preloaded modules.
 
-    The path is copied from this process. The working directory is ``folder``, or the current one if that is empty.
+    The path is copied from this process, except to a bare server. The working directory is ``folder``, or the current
+    one if that is empty.
     """
     place = here()
     path = [entry or place for entry in sys.path]
     if folder and folder != place and place in path:
         path.insert(path.index(place), folder)  # the task's modules were originally found there
+    if preload is None:
+        path, preload = [], ()
     return {"do": "path", "path": path, "preload": list(preload), "folder": folder or place}
 
 
@@ -220,6 +236,8 @@ def translate(message: dict[str, Any]) -> SessionEvent:
         return Message(message["member"], message["data"])
     if kind == "output":
         return Output(message["member"], message["text"])
+    if kind == "printed":
+        return Printed(message["member"], message["stream"], message["data"])
     if kind == "frozen":
         return Frozen(message["member"])
     if kind == "asked":

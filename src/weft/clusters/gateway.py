@@ -10,6 +10,7 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
+from contextlib import closing, nullcontext
 from typing import Any
 
 from weft.clusters.channel import CALL_S, answer, result_of
@@ -76,16 +77,21 @@ class LauncherStore:
     """The launcher's key-value store, where the processes of a group exchange addresses. It acts like a torch store."""
 
     def __init__(self, gateway: str, prefix: str, deadline_s: float) -> None:
-        self._gateway, self._prefix, self._deadline_s = gateway, prefix, deadline_s
+        self.deadline_s, self._gateway, self._prefix = deadline_s, gateway, prefix
+        self._client: GatewayClient | None = None
+
+    def keep_open(self) -> None:
+        """Connect now, and use that connection for all calls. They must then come from one thread at a time."""
+        self._client = GatewayClient(self._gateway)
 
     def set(self, key: str, value: str) -> None:
         self._call("set", key, value=value)
 
     def get(self, key: str) -> bytes:
-        if (value := self._call("get", key, wait_s=self._deadline_s)) is None:
+        if (value := self._call("get", key, wait_s=self.deadline_s)) is None:
             raise RuntimeError("it has not published its address")
         return str(value).encode()
 
     def _call(self, op: str, key: str, **args: Any) -> Any:
-        with contextlib.closing(GatewayClient(self._gateway)) as call:
+        with nullcontext(self._client) if self._client else closing(GatewayClient(self._gateway)) as call:
             return call(op, key=f"{self._prefix}/{key}", **args)

@@ -105,5 +105,16 @@ def nccl_variables(address: str) -> dict[str, str]:
     """Return the environment that makes NCCL use the interface with ``address``, unless the user has chosen one."""
     if is_loopback(address) or "NCCL_SOCKET_IFNAME" in os.environ:
         return {}
-    names = [name for name, of in psutil.net_if_addrs().items() if any(a.address == address for a in of)]
-    return {"NCCL_SOCKET_IFNAME": f"={names[0]}"} if names else {}
+    return {"NCCL_SOCKET_IFNAME": f"={name}"} if (name := interface_of(address)) else {}
+
+
+def interface_of(address: str) -> str:
+    """Return the name of the interface that has ``address``, or "" if there is none."""
+    return next((name for name, of in psutil.net_if_addrs().items() if any(a.address == address for a in of)), "")
+
+
+def listen_anywhere(address: str) -> socket.socket:
+    """Return a socket that listens on a free port of ``address``."""
+    return socket.create_server(
+        (address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET, backlog=4096
+    )

@@ -12,7 +12,6 @@ from typing import NoReturn
 
 import msgspec
 
-from weft.comm.tcp import listen
 from weft.errors import CommError, from_wire, to_wire
 
 _libc = ctypes.CDLL(None, use_errno=True)  # loaded at import, because loading is unsafe after a fork
@@ -67,6 +66,8 @@ class NetworkNamespace:
 
     def _listen_and_end(self, port: int, answers: socket.socket) -> NoReturn:
         try:
+            from weft.comm.tcp import listen  # it imports NumPy, which a script must be the first to import
+
             self.enter()
             listener = listen(self.address, port, insecure=True)  # reachable only within the virtual network
             socket.send_fds(answers, [b"listens"], [listener.fileno()])

@@ -129,7 +129,7 @@ class SshProcess:
 class SshSession(AgentSession):
     """Starts the agents, and keeps trying to start a new one on any host that is lost."""
 
-    def __init__(self, preload: Sequence[str]) -> None:
+    def __init__(self, preload: Sequence[str] | None) -> None:
         super().__init__(preload)
         self._clients: dict[int, SshProcess] = {}  # the latest one of each host
         self._closing = threading.Event()
@@ -142,6 +142,7 @@ class SshSession(AgentSession):
         place = config.task.target.rpartition(":")[0]
         self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
         self._setup = {"key": key, "silence_s": self._silence_s, "is_alone": len(hosts) == 1, "folder": here()}
+        self._setup["preload"] = self._preload
         folder = Path(place).parent if place.endswith(".py") else Path(here())  # of the task's own modules
         self._setup["path"], self._modules = [str(folder)], partial(imported_files, place, folder)
         nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, cast
 
-from weft.clusters import PRELOAD, network_interfaces
+from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.versions import GREETING, digest_of, versions
 from weft.clusters.channel import Channel, Inbox, StandardStreams
@@ -52,7 +52,7 @@ def main() -> None:
     with (
         contextlib.suppress(MemberFailed),  # the launcher closes the connection when it is done
         key_in_memory(given["key"]) as key,
-        ProcessSession(PRELOAD, network_interfaces.nccl_variables(given["address"])) as workers,
+        ProcessSession(given["preload"], network_interfaces.nccl_variables(given["address"])) as workers,
         RemoteAgent(workers, channel, given["address"], key, task=None) as agent,
     ):
         agent.serve(lambda: False)

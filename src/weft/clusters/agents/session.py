@@ -58,9 +58,12 @@ class AgentSession(Session):
     Attributes:
         nodes: The agents that are connected, in order of rank.
         change: What has happened to the agents since ``place`` was last called, or "" if nothing has.
+        shares_stdin: Whether process 0 reads the launcher's standard input, if it runs on this machine.
     """
 
-    def __init__(self, preload: Sequence[str], env: Mapping[str, str] | None = None) -> None:
+    shares_stdin = False
+
+    def __init__(self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None) -> None:
         self.nodes: list[Node] = []
         self.change, self.inbox = "", Inbox[tuple[Any, Any]]()
         self.hash_seed = hash_seed_for(os.environ)
@@ -82,7 +85,7 @@ class AgentSession(Session):
     @cached_property
     def local(self) -> ProcessSession:
         """This machine's fork server, which is started when it is first needed."""
-        session = ProcessSession(self._preload, self._env)
+        session = ProcessSession(self._preload, self._env, self.shares_stdin)
         self.cleanup.enter_context(session)
         return session
 
@@ -247,7 +250,10 @@ class AgentSession(Session):
                 node.channel.send(command)
 
     def request_stop(self) -> None:
-        self._tell_all({"do": "signal", "signal": int(STOP)})
+        self.signal(STOP)
+
+    def signal(self, number: int) -> None:
+        self._tell_all({"do": "signal", "signal": int(number)})
 
     def ask(self) -> None:
         self._tell_all({"do": "ask"})

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -19,7 +20,6 @@ from weft.clusters.base import (
     MemberSpec,
     Message,
     Output,
-    ProcessSnapshot,
     Session,
     StopRequested,
 )
@@ -27,10 +27,11 @@ from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.background_saver import BackgroundSaver
-from weft.driver.supervision.failures import FailedAttempt, Failures
+from weft.driver.supervision.failures import FailedAttempt
 from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_listener import Hello
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
+from weft.driver.supervision.processes import SupervisedProcesses
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.driver.supervision.run_log import RunLog
@@ -63,7 +64,7 @@ class Run:
         return weft_command("resume", self.folder.path)
 
 
-class Attempt:
+class Attempt(SupervisedProcesses):
     """One attempt at training, from starting the processes until they exit. Each restart of the run is a new attempt.
 
     ``number`` counts the attempts from 0, and ``found`` is the checkpoint to resume from, if any. ``failed_s``
@@ -87,44 +88,33 @@ class Attempt:
             resume_from=run.saver.stage(found.path) if found else "",
         )
         payload = msgspec.to_builtins(self.job)
-        self.members = [
+        members = [
             MemberSpec(m, role.name, "weft.runtime.main:work", payload, imports=role.modules)
             for m, role in enumerate_processes(roles)
         ]
         self.tolerated = {role.name for role in roles if role.tolerated}
-        self.alive = {m.member: m.role for m in self.members}  # includes workers that join later
+        super().__init__(run.session, members, run.log, config.deadline_s)
         self.stop = StopRequest(run.interrupts, run.session, run.log, config.deadline_s)
-        self.failures = Failures(run.session, dict(self.alive), config.deadline_s)
         self.restarts = ProcessRestarts(run.session, self.job, self.members, run.limit)
-        self.heard_s = 0.0  # time of the last message from any process
         self.lead_ended_s = math.inf  # when the lead worker exited successfully
         self.frozen = set[int]()
-        self.killed = self.stopped_at_once = self.is_restarting = False
+        self.stopped_at_once = self.is_restarting = False
 
     def watch(self) -> FailedAttempt | None:
         """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
         run = self.run
         run.log.begin_attempt(len(self.members), run.prepared.pattern.leader(run.prepared.config.workers))
-        run.session.start(self.members, run.prepared.links)
-        self.heard_s = time.monotonic()
-        while self.alive or (self.failures.awaits_answers and not self.killed):
-            for event in [*run.session.poll(0.1), *(run.join_server.poll() if run.join_server is not None else ())]:
-                run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
-                self.handle(event)
-            if saved := run.saver.poll():
-                self.restarts.checkpoint = str(saved.path)  # the earlier one may have been pruned
-            self.respawn_process()
-            self.stop_for_resize()
-            run.log.on_idle()
-            self.stop.send_if_wanted()
-            if not self.killed:
-                self.failures.request_stacks_if_needed()
-                self.end_if_due()
+        self.supervise(run.prepared.links)
         return self.outcome()
 
     # -- events
 
+    def poll(self) -> Sequence[object]:
+        server = self.run.join_server
+        return [*super().poll(), *(server.poll() if server is not None else ())]
+
     def handle(self, event: object) -> None:
+        self.run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
         match event:
             case Message():
                 self.on_message(event)
@@ -137,8 +127,6 @@ class Attempt:
                 self.run.session.kill(event.member)
             case StopRequested():
                 self.run.interrupts.count = max(1, self.run.interrupts.count)
-            case ProcessSnapshot():
-                self.failures.record_answer(event)
             case ListenAddresses():
                 self.on_listens(event)
             case (Hello() as hello, JoinedWorker() as joined):
@@ -221,6 +209,13 @@ class Attempt:
 
     # -- actions after each poll
 
+    def after_poll(self) -> None:
+        if saved := self.run.saver.poll():
+            self.restarts.checkpoint = str(saved.path)  # the earlier one may have been pruned
+        self.respawn_process()
+        self.stop_for_resize()
+        self.stop.send_if_wanted()
+
     def respawn_process(self) -> None:
         """Restart the next killed process, unless the attempt is about to end."""
         ends = self.failures or self.killed or self.run.interrupts.count or self.lead_ended_s < math.inf
@@ -239,17 +234,16 @@ class Attempt:
             self.is_restarting = True
             self.run.session.request_stop()
 
-    def end_if_due(self) -> None:
-        """Kill the remaining processes if the user forces a stop, training has finished, or the attempt has failed."""
-        if not self.alive:
-            return
+    def should_kill(self) -> bool:
+        """Return True if the user forces a stop, training has finished, or the attempt has failed."""
         self.stopped_at_once = self.stop.is_over(self.heard_s) and not self.is_done
-        if self.stopped_at_once or self.is_done or self.failures.is_explained:
-            self.killed = True
-            self.run.session.kill()
-            server = self.run.join_server
-            for member in [member for member in self.alive if server is not None and member in server.joined]:
-                del self.alive[member]  # a remote worker exits when it loses its connections
+        return self.stopped_at_once or self.is_done or self.failures.is_explained
+
+    def kill(self) -> None:
+        super().kill()
+        server = self.run.join_server
+        for member in [member for member in self.alive if server is not None and member in server.joined]:
+            del self.alive[member]  # a remote worker exits when it loses its connections
 
     @property
     def is_done(self) -> bool:

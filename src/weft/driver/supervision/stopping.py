@@ -32,6 +32,7 @@ class Interrupts:
         pause_at: The fraction of the run after which to pause even without a signal, or None.
         once: Whether to count repeated signals as one. This is needed under torchrun, which forwards the Ctrl-C that
             the terminal has already sent.
+        signal: The first signal that has arrived, or 0.
         over: Whether the run has ended, in which case signals must not interrupt the final report.
     """
 
@@ -41,7 +42,7 @@ class Interrupts:
         self.count = 0
         self.training = False
         self.over = False
-        self._signaled = False
+        self.signal = 0
         self._before: dict[int, Any] = {}
 
     def __enter__(self) -> Interrupts:
@@ -56,9 +57,9 @@ class Interrupts:
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGTERM and self._signaled:
+        if number == signal.SIGTERM and self.signal:
             return
-        self._signaled = True
+        self.signal = self.signal or number
         self.count = 1 if self.once else self.count + 1
         if not self.training and not self.over:
             raise Interrupted("Stopped before training started. Nothing was lost.")
