@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from weft.patterns.training.optimizers.outer_optimizer import Outer as Outer
     from weft.report.exporters import Observer as Observer
     from weft.scripts.api import attach as attach
+    from weft.scripts.api import patch_ddp as patch_ddp
     from weft.task import Defaults as Defaults
     from weft.task import Task as Task
     from weft.tuning.api import tune as tune
@@ -83,6 +84,7 @@ _HOMES = {
     "compare": "weft.comparison.api",
     "export": "weft.finished_run.model_export",
     "join": "weft.driver",
+    "patch_ddp": "weft.scripts.api",
     "resume": "weft.driver",
     "run": "weft.driver",
     "tune": "weft.tuning.api",

@@ -87,7 +87,7 @@ def test_torchrun_starts_it_again(tmp_path: Path) -> None:
     [
         pytest.param("print()", 2, "did not prepare a model", marks=pytest.mark.smoke),
         (
-            "import os, time\nos.abort() if '\"rank\":1' in os.environ['WEFT_LAUNCH'] else time.sleep(600)",
+            "import os, time\nos.abort() if os.environ['RANK'] == '1' else time.sleep(600)",
             1,
             "Worker 1 failed: it was killed by SIGABRT",
         ),
@@ -106,7 +106,7 @@ def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: in
     (tmp_path / "train.py").write_text("import time\nprint('here')\ntime.sleep(600)")
     with subprocess.Popen([*LAUNCH, "train.py"], cwd=tmp_path, stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout.readline() == b"here\n"
-        workers = psutil.Process(launcher.pid).children()
+        workers = psutil.Process(launcher.pid).children(recursive=True)
         launcher.send_signal(number)
         assert launcher.wait(100) == status
     assert workers

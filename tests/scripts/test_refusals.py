@@ -19,7 +19,8 @@ from weft.errors import ConfigError, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
 from weft.scripts.loss_check import loss_warning
-from weft.scripts.request import PATTERN, SUPPORTED_OPTIONS, Request, make_config, request_from_environment
+from weft.scripts.request import PATTERN, SUPPORTED_OPTIONS, make_config, request_from_environment
+from weft.scripts.spec import Request
 
 SCRIPT = """
 import numpy as np, torch, weft

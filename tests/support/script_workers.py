@@ -6,8 +6,10 @@ import gc
 import multiprocessing
 import os
 import sys
+import tempfile
 import traceback
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +17,19 @@ import msgspec
 import torch
 import torch._dynamo  # each optimizer imports it
 
+import weft.scripts.api
 import weft.scripts.sharded  # noqa: F401
+from weft.clusters.base import LinkSpec, MemberSpec
+from weft.config import RunFolder
 from weft.errors import PeerLost
 from weft.events import read_events
 from weft.patterns.registry import build
-from weft.scripts.api import this_process
-from weft.scripts.processes import file_in_memory
-from weft.scripts.request import LAUNCH, PATTERN, Launched, Note, TrialSettings, request_from_environment
+from weft.scripts.console import Warnings
+from weft.scripts.ddp.interception import intercept
+from weft.scripts.process import this_process
+from weft.scripts.request import PATTERN, request_from_environment
+from weft.scripts.script_log import ScriptLog
+from weft.scripts.spec import ScriptSpec, TrialSettings
 
 
 def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce") -> list[Any]:
@@ -42,7 +50,7 @@ def verdict_of(script: Callable[[], Any], folder: Path, workers: int = 2) -> str
         for path in (folder / str(world)).glob("returned-*"):
             if not isinstance(error := torch.load(path, weights_only=False), PeerLost | None):
                 raise error
-    return next(note.error["message"] if note.error else note.verdict for note in notes if not note.prepared)
+    return next(note.get("verdict") or note["error"]["message"] for note in notes if "prepared" not in note)
 
 
 def warnings_in(folder: Path) -> list[str]:
@@ -59,39 +67,78 @@ def from_source(source: str) -> Callable[[], Any]:
     return script
 
 
+def init_process_group() -> None:
+    """What a script under ``on_workers`` calls in place of torch's function."""
+    seat = this_process().seat
+    store = torch.distributed.PrefixStore("script", seat.store)
+    torch.distributed.init_process_group("gloo", store=store, rank=seat.spec.member, world_size=seat.world)
+
+
+class Launcher:
+    """Stands in for a worker's connection to `weft launch`. Worker 0 writes the run folder."""
+
+    def __init__(self, rank: int, world: int, scratch: Path, folder: Path) -> None:
+        self.spec, self.world, self.scratch = MemberSpec(rank, "worker", "", {}), world, scratch
+        self.store = torch.distributed.FileStore(str(scratch / "store"))
+        self.store.set_timeout(timedelta(seconds=60))
+        self.set, self.get = self.store.set, self.store.get
+        self.log = ScriptLog(RunFolder(folder), Warnings()) if rank == 0 else None
+
+    def rendezvous(self):
+        return self, LinkSpec("tcp", self.world, 60.0)
+
+    def note(self, call) -> None:
+        pass
+
+    def send(self, message) -> None:
+        if not {"begin", "event"} & message.keys():
+            with (self.scratch / "notes").open("ab", buffering=0) as notes:
+                notes.write(msgspec.json.encode(message) + b"\n")
+        elif self.log is not None:
+            self.log.on_message(message)
+
+
 def _fork(
     script: Callable[[], Any], folder: Path, workers: int, pattern: str, trial: TrialSettings | None = None
-) -> tuple[list[int | None], list[Note]]:
-    folder.mkdir(exist_ok=True)
+) -> tuple[list[int | None], list[dict[str, Any]]]:
+    (folder / "run" / "checkpoints").mkdir(parents=True, exist_ok=True)
     request = msgspec.structs.replace(request_from_environment({PATTERN: pattern}), deadline_s=60.0)
     build("allreduce", {})  # imports the option checks once, and not in each worker
+    placed = {"folder": str(folder / "run"), "hosts": [list(range(workers))]}
+    spec = ScriptSpec(command=["train.py"], request=request, workers=workers, trial=trial, **placed)
 
-    def work(launched: Launched) -> None:
+    def work(rank: int, scratch: Path) -> None:
         gc.freeze()  # a checkpoint searches all objects for schedulers, and must not find those of other tests
         os.chdir(folder)
-        os.environ[LAUNCH] = msgspec.json.encode(launched).decode()
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        this_process.cache_clear()
+        process = this_process()
+        process.seat, process.spec = Launcher(rank, workers, scratch, folder / "run"), spec
+        intercept(process)
         sys.argv = ["train.py"]
         torch.set_default_dtype(torch.float64)
-        torch.manual_seed(launched.rank)  # like new processes, they start with different random states
+        torch.manual_seed(rank)  # like new processes, they start with different random states
         error = None
         try:
             found = script()
         except Exception as met:
             met.add_note(traceback.format_exc())
             found = error = met
-        torch.save(found, f"returned-{launched.rank}")
+        torch.save(found, f"returned-{rank}")
         if error is None:
-            this_process().on_exit()
-        elif (run := this_process().run) is not None:
-            run.finish(error)
+            process.on_exit()
+        elif process.run is not None:
+            process.run.finish(error)
+        if process.seat.log is not None:
+            process.seat.log.close(error)
 
-    with file_in_memory() as store, file_in_memory() as notes:
-        known = {"request": request, "world": workers, "store": store, "notes": notes, "folder": str(folder / "run")}
+    with tempfile.TemporaryDirectory() as scratch:
+        (notes := Path(scratch, "notes")).touch()
         fork = multiprocessing.get_context("fork")
-        processes = [fork.Process(target=work, args=(Launched(rank=k, trial=trial, **known),)) for k in range(workers)]
+        processes = [fork.Process(target=work, args=(rank, Path(scratch))) for rank in range(workers)]
         for process in processes:
             process.start()
         for process in processes:
             process.join(120)
             process.kill()
-        return [each.exitcode for each in processes], msgspec.json.Decoder(Note).decode_lines(Path(notes).read_bytes())
+        return [each.exitcode for each in processes], msgspec.json.Decoder().decode_lines(notes.read_bytes())

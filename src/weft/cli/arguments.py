@@ -58,6 +58,18 @@ Compress = Annotated[
         )
     ),
 ]
+Metrics = Annotated[
+    list[str],
+    typer.Option(
+        metavar="NAME=REGEX",
+        help=(
+            "Read a metric from the output of a script, as in 'accuracy=acc: ([0-9.]+)'. Write NAME:min or NAME:max "
+            "if the name does not show which is better. Can be repeated."
+        ),
+        default_factory=list,
+        show_default=False,
+    ),
+]
 RunDir = Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")]
 Cluster = Annotated[
     str,

@@ -7,10 +7,12 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from weft.cli.arguments import PatternSettings, UsageError, with_default_steps
+from weft.cli.arguments import Metrics, PatternSettings, UsageError, with_default_steps
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
+
+TORCHRUN_OPTIONS = ("--nnodes", "--node-rank", "--master-", "--rdzv-", "--local-addr")
 
 
 class LaunchCommand(TyperCommand):
@@ -21,6 +23,12 @@ class LaunchCommand(TyperCommand):
             return super().parse_args(ctx, self._with_default_steps(args))
         except UsageError as error:
             flag = getattr(error, "option_name", "")
+            if flag.replace("_", "-").startswith(TORCHRUN_OPTIONS):
+                raise Incompatible(
+                    f"{flag} is an option of torchrun. `weft launch` finds a free port itself, and starts the workers "
+                    "of all hosts through ssh, as in --hosts a:4,b:4. To keep torchrun, call weft.patch_ddp() in the "
+                    "script."
+                ) from None
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
                 raise Incompatible(
                     f"{flag} applies only to tasks started with `weft run`, because a script has its own training "
@@ -44,12 +52,28 @@ class LaunchCommand(TyperCommand):
 def launch(
     script: Annotated[
         list[str],
-        typer.Argument(
-            metavar="SCRIPT [ARGS]...", help="A Python file that calls weft.attach(), followed by its own arguments."
-        ),
+        typer.Argument(metavar="SCRIPT [ARGS]...", help="A Python file, followed by its own arguments."),
     ],
     o: PatternSettings,
-    workers: Annotated[int, typer.Option("--workers", "-w", help="Number of workers.")] = 1,
+    metric: Metrics,
+    workers: Annotated[
+        int | None,
+        typer.Option("--workers", "-w", "--nproc-per-node", "--nproc_per_node", help="Number of workers. [default: 1]"),
+    ] = None,
+    hosts: Annotated[str, typer.Option(metavar="HOSTS", help=SETTINGS["hosts"].help, show_default=False)] = "",
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Allow the unencrypted traffic of Gloo and NCCL between hosts.")
+    ] = False,
+    restarts: Annotated[
+        int,
+        typer.Option(
+            "--restarts",
+            "--max-restarts",
+            "--max_restarts",
+            help="Start the script again after a failure, up to this many times. It must load its own checkpoint.",
+        ),
+    ] = 0,
+    standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
     pattern: Annotated[
         str | None,
         typer.Option(
@@ -88,15 +112,30 @@ def launch(
     ] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like python -m.")] = False,
 ) -> None:
-    """Run a training script on several workers.
+    """Run a training script on several workers, in place of torchrun.
 
-    The script keeps its own training loop. See docs/scripts.md.
+    The script uses DistributedDataParallel, directly or through a framework, or calls weft.attach(). See
+    docs/scripts.md.
     """
+    from weft.clusters.host_list import format_hosts, parse_hosts
     from weft.scripts import launcher
-    from weft.scripts.request import Request
+    from weft.scripts.spec import Request, ScriptSpec
     from weft.settings.options import parse_assignments
 
     options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
     pattern = pattern or ("allreduce" if options else None)
     request = Request(pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline)
-    launcher.launch(script, request, workers, threads, module, check_equivalence, tolerance)
+    if standalone and hosts:
+        raise Incompatible("--standalone runs all workers on this machine, but --hosts lists others. Remove one.")
+    slots = parse_hosts(hosts, workers) if hosts else {}
+    spec = ScriptSpec(
+        command=script,
+        is_module=module,
+        request=request,
+        workers=sum(slots.values()) or (1 if workers is None else workers),
+        threads=threads,
+        insecure=insecure,
+        restarts=restarts,
+        metrics=metric,
+    )
+    launcher.launch(spec, format_hosts(slots), check_equivalence, tolerance)

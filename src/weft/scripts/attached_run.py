@@ -137,9 +137,11 @@ class AttachedRun:
             )
             self._unprepared.close()
             batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
-            self._recorder.prepared(
-                training.facts, batch, training.link.transport, training.sums, quiet=self._trial is not None
+            remark = (
+                f" They split each batch{f' of {batch}' * bool(batch)}, and the loss is treated as a {reduction} over "
+                "examples."
             )
+            self._recorder.prepared(training.facts, batch, training.link.transport, remark=remark)
             self._on_prepared()
         elif reduction == "sum":
             raise Incompatible("reduction='sum' must be passed in the same run.prepare call as the model.")

@@ -31,8 +31,8 @@ from weft.runtime.checkpointing import save_jointly, saving_pattern
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.lockstep import Call
 from weft.scripts.random_numbers import get_state, set_state
-from weft.scripts.request import say
 from weft.scripts.script_state import is_generator, plain
+from weft.scripts.spec import say
 from weft.scripts.training import Training
 
 LOAD_LAST = "Call run.load() just before the loop, after everything is created and prepared."

@@ -2,8 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import sys
+import traceback
+from collections.abc import Iterable
+from pathlib import Path
 
+from weft.utils.tracebacks import PACKAGE
+
+LIBRARIES = (str(PACKAGE), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
+DECIDE_TOGETHER = (
+    "All workers must take the same path through a script, except for printing and writing files. Use run.mean, "
+    "run.save and prepared loaders outside `if run.is_main:`. If a branch depends on a loss or a clock, decide it "
+    "together with `if run.any(condition): break`."
+)
 NOT_SHARDED = "Or use --pattern allreduce."
 #: Keyed by a regular expression that matches the error.
 HINTS = {
@@ -67,3 +80,14 @@ def hint_for(error: BaseException) -> str:
     """Return a remedy for ``error``, or "" if there is none."""
     said = f"{type(error).__name__}: {error}"
     return next((hint for sign, hint in HINTS.items() if re.search(sign, said, re.IGNORECASE)), "")
+
+
+def is_script_file(filename: str) -> bool:
+    torch_folder = tuple(getattr(sys.modules.get("torch"), "__path__", ()))
+    return not filename.startswith(LIBRARIES) and "-packages/" not in filename and not filename.startswith(torch_folder)
+
+
+def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
+    """Return the innermost script frame as "train.py:12", or "" if the stack has only library frames."""
+    own = [frame for frame in stack if is_script_file(frame.filename)]
+    return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

@@ -21,13 +21,19 @@ from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.patterns.training.collected_gradients import assign_gradients
-from weft.patterns.training.exchange import PeriodicExchange
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.scripts.hooks import Hook
 from weft.scripts.local_batches import checksum_of_samples
 from weft.scripts.lockstep import Call, Position
 from weft.scripts.script_model import GradientWeight, ScriptModel
 from weft.scripts.training import Training
+
+
+def periodic_exchange(replica: ScriptModel) -> PeriodicAveraging | Mixing:
+    if isinstance(pattern := replica.ctx.pattern, Gossip):
+        return Mixing(replica, pattern)
+    assert isinstance(pattern, LocalSGD)
+    return PeriodicAveraging(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
 
 
 class LocalTraining(Training):
@@ -38,13 +44,9 @@ class LocalTraining(Training):
         self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         pattern = replica.ctx.pattern
         assert isinstance(pattern, LocalSGD | Gossip)
-        self.exchange: PeriodicExchange
-        if isinstance(pattern, LocalSGD):
-            self.exchange = PeriodicAveraging(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
-            self.outer_optimizer = self.exchange.optimizer
-        else:
-            self.exchange = Mixing(replica, pattern)
-            self.outer_optimizer = None if self.exchange.outer is None else self.exchange.outer.optimizer
+        self.exchange = exchange = periodic_exchange(replica)
+        outer = exchange.outer if isinstance(exchange, Mixing) else exchange
+        self.outer_optimizer = outer and outer.optimizer
         replica.step = self.lockstep.steps
         #: The exchange works on the change since its last round, so it has to know when weights are loaded.
         self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE

@@ -7,26 +7,17 @@ Without this check, they would time out or reduce unrelated tensors.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
 from weft.comm.link import Link, all_gather_object, name_ranks
 from weft.errors import Mismatch
-from weft.utils.tracebacks import PACKAGE
-
-LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
-DECIDE_TOGETHER = (
-    "All workers must take the same path through a script, except for printing and writing files. Use run.mean, "
-    "run.save and prepared loaders outside `if run.is_main:`. If a branch depends on a loss or a clock, decide it "
-    "together with `if run.any(condition): break`."
-)
+from weft.scripts.hints import DECIDE_TOGETHER, line_of_script
 
 
 class Call(Enum):
@@ -113,13 +104,3 @@ class Lockstep:
             f"The workers reached different points in the script after {steps} step{'s' * (steps != 1)}: {calls}. "
             f"{remedy}"
         )
-
-
-def is_script_file(filename: str) -> bool:
-    return not filename.startswith(LIBRARIES) and "-packages/" not in filename
-
-
-def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
-    """Return the innermost script frame as "train.py:12", or "" if the stack has only library frames."""
-    own = [frame for frame in stack if is_script_file(frame.filename)]
-    return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

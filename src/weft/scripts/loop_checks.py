@@ -23,7 +23,7 @@ from weft.patterns.training.running_buffers import saved_buffers
 from weft.scripts.local_batches import LocalBatch, are_close, checksum, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep
 from weft.scripts.loss_check import loss_warning
-from weft.scripts.request import say
+from weft.scripts.spec import say
 
 CHECKED_LOSSES = 8
 MAX_PENDING = 64  # batches

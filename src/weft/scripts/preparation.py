@@ -9,7 +9,9 @@ from torch import nn
 
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
+from weft.config import Config
 from weft.errors import Incompatible
+from weft.patterns.facts import Facts
 from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.lockstep import Lockstep
@@ -44,16 +46,14 @@ def start_training(
             "A frozen model does not need to be prepared."
         )
     facts = facts_of(model, config, rendezvous.hosts)
-    is_verified = rendezvous.launched is not None and rendezvous.launched.is_verified
+    is_verified = rendezvous.process.spec is not None and rendezvous.process.spec.is_verified
     if trial is not None:
         trial.on_prepared(model)
     if config.workers == 1:
         return Training(lockstep, recorder, facts, model, modules, sums, trial, is_verified)
     check_same_models(model, lockstep.link)
     splits = config.pattern == "sharded"
-    nbytes = EXTRA_BYTES + facts.running_bytes + sum(p.nbytes for p in facts.params if p.trainable and not splits)
-    messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
-    link = rendezvous.link(next(model.parameters()).device, nbytes, messages)
+    link = open_link(rendezvous, config, facts, next(model.parameters()).device)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
     lockstep.link.close()
     lockstep.link = link
@@ -67,6 +67,13 @@ def start_training(
         lockstep, recorder, facts, model, modules, sums, trial, is_verified
     )
     return training
+
+
+def open_link(rendezvous: Rendezvous, config: Config, facts: Facts, device: torch.device) -> Link:
+    """Open the link that carries a model's gradients or parameters."""
+    nbytes = sum(p.nbytes for p in facts.params if p.trainable and config.pattern != "sharded")
+    messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
+    return rendezvous.link(device, EXTRA_BYTES + facts.running_bytes + nbytes, messages)
 
 
 def check_same_models(model: nn.Module, link: Link) -> None:

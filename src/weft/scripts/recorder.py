@@ -1,4 +1,4 @@
-"""Records a script's run. Worker 0 writes the config, plan and events, and forwards metrics to the trackers."""
+"""Reports the progress of one of a script's processes to the run's ``ScriptLog``."""
 
 from __future__ import annotations
 
@@ -6,97 +6,94 @@ import contextlib
 import math
 import os
 import time
+from collections import Counter
 from typing import Any
 
 import msgspec
+import torch
 
-from weft.config import PLAN, Config, RunFolder
+from weft.config import Config, RunFolder
 from weft.errors import RunFolderError
-from weft.events import Event, EventLog
+from weft.events import Event
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.context import StepReport
 from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
-from weft.report.exporters import Observer, Silent, exported
+from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
 from weft.runtime.reporter import SUMS, TICK_S, USAGE_S
-from weft.scripts.request import say
+from weft.scripts.console import Warnings
+from weft.scripts.process import Process
+from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.script_log import Begin, ScriptLog
+from weft.scripts.spec import say
 
-
-class Warnings(Silent):
-    def on_event(self, event: Event) -> None:
-        if event.kind == "warning":
-            say(f"warning: {event.values['text']}")
-        elif event.kind == "tracker":
-            say(event.values["text"])
+OF_EVERY_WORKER = ("started", "ticks", "usage", "warning")  # the kinds of events that not only worker 0 sends
+TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
 
 
 class Recorder:
-    """Writes the config, plan and events of a script's run to the run folder.
+    """Sends one worker's events to `weft launch`. Under another launcher, worker 0 writes its own events."""
 
-    Args:
-        writes: Whether this process writes anything. This is True only on worker 0.
-        locks: Whether to lock the run folder. This is False if the launcher already holds the lock.
-    """
-
-    def __init__(self, folder: RunFolder, config: Config, writes: bool, locks: bool) -> None:
-        self.folder, self.config, self.writes = folder, config, writes
-        self.step = 0
-        self.logged: dict[str, float] = {}  # the latest value of each metric
+    def __init__(self, process: Process, folder: RunFolder, config: Config, rendezvous: Rendezvous) -> None:
+        self.folder, self.config, self.rank, self.step = folder, config, rendezvous.rank, 0
+        rendezvous.step = lambda: self.step
         #: True if the folder has checkpoints that the script has not loaded.
-        self.holds_earlier = writes and bool(checkpoint.list_checkpoints(folder.checkpoints))
-        self._at_end = contextlib.ExitStack()
-        self._observer: Observer = Silent()
-        self._events: EventLog | None = None
-        self._early: list[Event] = []  # events buffered until training starts
-        self._plan: Plan | None = None
+        self.holds_earlier = self.rank == 0 and bool(checkpoint.list_checkpoints(folder.checkpoints))
+        self.has_plan = False
+        self._process, self._send, self._at_end = process, process.send, contextlib.ExitStack()
+        self._log: ScriptLog | None = None
+        self._begin: Begin | None = None  # kept until training starts
         self._reports: list[StepReport] = []
         self._warned: set[str] = set()
-        self._usage = Usage()
-        self._begun = self._ticked = self._sampled = time.monotonic()
-        if writes:
-            if locks:
-                self._at_end.enter_context(folder.locked())
-                self._at_end.callback(folder.remove_if_unused)
-            self._observer = self._at_end.enter_context(exported(config, folder, Warnings()))
+        self._usage, self._spent = Usage(), Counter[str]()
+        self._ticked = self._sampled = time.monotonic()
+        if self.rank == 0 and (process.spec is None or process.spec.folder != str(folder.path)):
+            self._at_end.enter_context(folder.locked())
+            self._at_end.callback(folder.remove_if_unused)
+        if self.rank == 0:
+            check_trackers(config)
+        if self.rank == 0 and process.seat is None:
+            self._log = ScriptLog(folder, Warnings())
+            self._send = self._log.on_message
 
-    def prepared(self, facts: Facts, batch: int, transport: str, sums: bool, quiet: bool) -> None:
-        """Build and announce the plan. ``batch`` is the global batch size, or 0 if it is unknown."""
-        if not self.writes or self._plan is not None:
+    def prepared(self, facts: Facts, batch: int, transport: str, start: str = "over", remark: str = "") -> None:
+        """Build and announce the plan.
+
+        Args:
+            batch: The global batch size, or 0 if it is unknown.
+            transport: The transport that carries the model, or "" if Weft takes no part in the communication.
+            start: See ``Begin``.
+            remark: What to add to the announcement.
+        """
+        if self.has_plan:
             return
-        self.config = config = msgspec.structs.replace(self.config, batch=batch)
-        self._plan = plan_of(config, facts, transport)
-        if config.workers > 1 and not quiet:
-            options = "".join(f" {name}={value}" for name, value in changed_options(config).items())
-            shared = f"each batch of {batch}" if batch else "each batch"
-            say(
-                f"{config.pattern}{options}: {config.workers} workers split {shared} and communicate over "
-                f"{transport}. The loss is treated as a {'sum' if sums else 'mean'} over examples."
-            )
-        if not quiet:
+        self.has_plan, spec = True, self._process.spec
+        self.tell("started", pid=os.getpid())
+        if self.rank:
+            return
+        self.config = config = msgspec.structs.replace(self.config, batch=batch, threads=torch.get_num_threads())
+        self._begin = Begin(
+            folder=str(self.folder.path),
+            config=config,
+            plan=plan_of(config, facts, transport, is_complete=spec is not None, is_attached=start != "unknown"),
+            trackers={name: value for name, value in os.environ.items() if name.startswith(TRACKER_VARIABLES)},
+            start="checkpoint" if self.holds_earlier else start,
+        )
+        if spec is None or spec.trial is None:
+            if config.workers > 1 and transport:
+                say(f"{describe_pattern(config)}: {config.workers} workers communicate over {transport}.{remark}")
             say(f"run folder {os.path.relpath(self.folder.path)}")
         if not self.holds_earlier:
             self.begin()
 
     def begin(self) -> None:
-        """Start recording: write the config, the plan and any buffered events to the run folder."""
-        self.holds_earlier = False
-        if self._plan is None or self._events is not None:
-            return
-        folder = self.folder
-        again = RunFolder.holds_run(folder.path) and not checkpoint.list_checkpoints(folder.checkpoints)
-        folder.began = True
-        folder.write_config(self.config)
-        folder.write(PLAN, self._plan)
-        self._events = self._at_end.enter_context(contextlib.closing(EventLog(folder.events)))
-        self._observer.on_plan(self._plan)
-        self.tell("plan", text=f"{self._plan.task} x {self._plan.pattern}")
-        if again:
-            self.tell("restarted", attempt=1, from_step=0, lost_steps=0, reason="the script had saved nothing")
-        self.tell("started", pid=os.getpid())
-        while self._early:
-            self._write(self._early.pop(0))
+        """Start writing the run folder."""
+        self.holds_earlier, begin, self._begin = False, self._begin, None
+        if begin is not None:
+            self.folder.began = True
+            self._send({"begin": msgspec.to_builtins(begin, enc_hook=str)})
 
     def check_may_train(self) -> None:
         if self.holds_earlier:
@@ -107,41 +104,40 @@ class Recorder:
             )
 
     def tell(self, kind: str, /, **values: Any) -> None:
-        if self.writes:
-            self._write(Event(kind=kind, member=0, step=self.step, values=values))
+        if self.rank == 0 or kind in OF_EVERY_WORKER:
+            event = Event(kind=kind, member=self.rank, step=self.step, values=values)
+            self._send({"event": msgspec.to_builtins(event, enc_hook=str)})
 
-    def _write(self, event: Event) -> None:
-        if self._events is None:
-            self._early.append(event)
-            return
-        try:
-            self._events.write(event)
-        except OSError as error:
-            self.warn(
-                f"Cannot write to {str(self.folder.path)!r}: {error.strerror}. Training continues, but parts of the "
-                "run's history will be missing."
-            )
-        self._observer.on_event(event)
-
-    def warn(self, text: str, about: str = "") -> None:
+    def warn(self, text: str, about: str = "", on_any_rank: bool = False) -> None:
         """Log a warning unless it was logged before. Warnings with the same nonempty ``about`` count as duplicates."""
-        if (about or text) not in self._warned:
+        if (about or text) not in self._warned and (self.rank == 0 or on_any_rank):
             self._warned.add(about or text)
-            self.tell("warning", text=text)
+            self.tell("warning", text=text, **{"once": True} if on_any_rank else {})
 
     def log(self, values: dict[str, float]) -> None:
-        self.logged |= values
         self.tell("log", **values)
 
     def add(self, step: int, report: StepReport) -> None:
+        self._end_if_spent(report)
         self.step = step
         self._reports.append(report)
         if step == 1 or time.monotonic() - self._ticked >= TICK_S:
             self.flush()
 
+    def _end_if_spent(self, report: StepReport) -> None:
+        """End a trial whose budget was used up before this step, which gave it time to log its last metrics."""
+        if self.rank or (spec := self._process.spec) is None or not spec.budget:
+            return
+        if any(self._spent[name] >= limit for name, limit in spec.budget.items()):
+            self.flush()
+            self._send({"is_over": True})
+            time.sleep(self.config.deadline_s)  # the launcher kills all workers
+        seconds = report.compute_s + report.data_s + report.exchange_s + report.wait_s
+        self._spent.update({"steps": 1, "examples": report.examples, "seconds": seconds})  # type: ignore[arg-type]
+
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()
-        if reports and self.writes:
+        if reports:
             sums = {name: float(sum(getattr(each, name) for each in reports)) for name in SUMS}
             self.tell("ticks", first=self.step - len(reports) + 1, last=self.step, **sums)
             if self._ticked - self._sampled >= USAGE_S:
@@ -150,14 +146,14 @@ class Recorder:
 
     def close(self, error: BaseException | None) -> None:
         self.flush()
-        if error is None:
-            self.tell("finished", seconds=time.monotonic() - self._begun, metrics=self.logged)
-        elif isinstance(error, KeyboardInterrupt):
-            self.tell("stopped", reason="asked to")
-        else:
-            self.tell("failed", cause=f"{type(error).__name__}: {error}", traceback="")
-        self.writes = False
-        self._at_end.close()
+        self._send = lambda message: None
+        with self._at_end:
+            if self._log is not None:
+                self._log.close(error)
+
+
+def describe_pattern(config: Config) -> str:
+    return " ".join([config.pattern, *(f"{name}={value}" for name, value in changed_options(config).items())])
 
 
 def changed_options(config: Config) -> dict[str, Any]:
@@ -165,8 +161,11 @@ def changed_options(config: Config) -> dict[str, Any]:
     return {name: value for name, value in vars(asked).items() if value != getattr(plain, name)}
 
 
-def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
-    """Build the plan of a script's run. The step count is 0, because only the script knows how long it trains."""
+def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_attached: bool) -> Plan:
+    """Build the plan of a script's run. The step count is 0, because only the script knows how long it trains.
+
+    ``is_complete`` is False if only worker 0 reports its measurements.
+    """
     pattern = registry.build(config.pattern, config.pattern_options)
     does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
     return Plan(
@@ -190,8 +189,10 @@ def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
             for rank in range(config.workers)
         ],
         links=[],
-        checkpoints=f"when the script calls run.save(), the last {config.keep} are kept",
+        checkpoints=f"when the script calls run.save(), the last {config.keep} are kept"
+        if is_attached
+        else "the script's own",
         choices={"link": transport},
-        notes=["Times and bytes are measured on worker 0."] * (config.workers > 1),
+        notes=["Times and bytes are measured on worker 0."] * (config.workers > 1 and not is_complete),
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )

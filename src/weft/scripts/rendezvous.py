@@ -6,6 +6,8 @@ import itertools
 import os
 import secrets
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -13,14 +15,30 @@ import torch
 from weft.clusters import under_torchrun
 from weft.clusters.launchers import torchrun_variables
 from weft.clusters.torchrun_env import TorchrunEnv
-from weft.comm.hierarchical import join_by_store, join_hosts, meet_in_memory
+from weft.comm.flight_recorder import recorder
+from weft.comm.hierarchical import Store, join_by_store, join_hosts, meet_in_memory, torch_store_by_store
 from weft.comm.link import Link, SoloLink, timeout_error
 from weft.comm.shm import supported
-from weft.comm.torch_distributed import TorchDistLink, connect_store, file_store, part_of_store
+from weft.comm.torch_distributed import TorchDistLink, connect_store
 from weft.errors import ConfigError
-from weft.scripts.request import Launched
+from weft.scripts.process import Process
 
 POLL_S = 0.01
+_links = itertools.count()
+
+
+@dataclass(frozen=True)
+class Prefixed:
+    """The part of a store whose keys begin with ``prefix``."""
+
+    store: Store
+    prefix: str
+
+    def set(self, key: str, value: str, /) -> None:
+        self.store.set(f"{self.prefix}/{key}", value)
+
+    def get(self, key: str, /) -> bytes:
+        return self.store.get(f"{self.prefix}/{key}")
 
 
 class Rendezvous:
@@ -29,35 +47,43 @@ class Rendezvous:
     Without a launcher, the world size is 1.
     """
 
-    def __init__(self, launched: Launched | None) -> None:
-        self.launched = launched
-        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if launched is None and under_torchrun() else None
-        known = launched or self.place
-        self.rank, self.world = (known.rank, known.world) if known else (0, 1)
-        self.local_rank = self.place.local_rank if self.place else self.rank
+    def __init__(self, process: Process) -> None:
+        self.process, seat, spec = process, process.seat, process.spec
+        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if seat is None and under_torchrun() else None
+        self.rank, self.world, self.local_rank = 0, 1, 0
+        if seat is not None and spec is not None:
+            self.rank, self.world = seat.spec.member, spec.workers
+            self.local_rank = next(ranks.index(self.rank) for ranks in spec.hosts if self.rank in ranks)
+        elif self.place is not None:
+            self.rank, self.world, self.local_rank = self.place.rank, self.place.world, self.place.local_rank
         self.hosts = [list(range(self.world))]
-        self.address = "127.0.0.1"
-        self._links = itertools.count()
+        self.address, self.key = "127.0.0.1", ""
+        self.step: Callable[[], int] = lambda: 0  # for the report on a hang
 
-    def meet(self, deadline_s: float, insecure: bool) -> None:
-        self.deadline_s, place = deadline_s, self.place
-        if self.launched is not None:
-            self._store = file_store(self.launched.store, deadline_s)
+    def meet(self, deadline_s: float, insecure: bool, call: str) -> None:
+        """Find the other workers. ``call`` names the function that the script has called, for error messages."""
+        self.deadline_s, place, seat, spec = deadline_s, self.place, self.process.seat, self.process.spec
+        self.insecure = insecure or (spec is not None and spec.insecure)
+        if seat is not None and spec is not None:
+            shared, link = seat.rendezvous()
+            self._store: Store = shared
+            shared.deadline_s, self.address, self.key = deadline_s, link.host, link.key
+            self.hosts = [[rank] for rank in range(self.world)] if spec.is_apart else spec.hosts
         if place is None or self.world == 1:
             return
         self.address = place.address(os.environ)
         if not insecure and not self.address.startswith("127."):
             raise ConfigError(
                 f"The {self.world} processes run on several hosts (this one is {self.address}), and their traffic is "
-                "neither encrypted nor authenticated. If you trust the network, write weft.attach(insecure=True)."
+                f"neither encrypted nor authenticated. If you trust the network, write {call}(insecure=True)."
             )
         serve = self.rank == 0 and not place.agent_store
         store = connect_store(place.master_addr, place.master_port, prefix="weft", deadline_s=deadline_s, serve=serve)
-        self._store = part_of_store(store, self._name_attempt(store, place.group))
+        self._store = Prefixed(store, self._name_attempt(store, place.group, call))
         by_host = itertools.groupby(range(self.world), key=lambda rank: self._store.get(f"host/{rank}"))
         self.hosts = [list(ranks) for _, ranks in by_host]
 
-    def _name_attempt(self, store: Any, host: int) -> str:
+    def _name_attempt(self, store: Any, host: int, call: str) -> str:
         """Agree on a unique key prefix for this attempt, because torchrun's store may keep keys across restarts.
 
         Each rank posts a fresh random token, and rank 0 replies with its own token, which becomes the prefix.
@@ -76,7 +102,7 @@ class Rendezvous:
             if name and not (missing := [rank for rank in missing if not store.check([f"{name}/host/{rank}"])]):
                 return name
             time.sleep(POLL_S)
-        raise timeout_error(missing, self.deadline_s, "weft.attach()")
+        raise timeout_error(missing, self.deadline_s, f"{call}()")
 
     def link(self, device: torch.device, nbytes: int = 0, messages: bool = False) -> Link:
         """Open a new link between all workers.
@@ -88,24 +114,34 @@ class Rendezvous:
         """
         if self.world == 1:
             return SoloLink()
-        store, ranks, deadline_s = (
-            part_of_store(self._store, str(next(self._links))),
-            range(self.world),
-            self.deadline_s,
-        )
+        number = next(_links)
+        link = self._join(Prefixed(self._store, str(number)), device, nbytes, messages)
+        if self.process.seat is not None:
+            link.traffic.on_call = recorder(f"link {number}", self.process.seat.note, lambda: self.step() + 1)
+        return link
+
+    def _join(self, store: Store, device: torch.device, nbytes: int, messages: bool) -> Link:
+        rank, ranks, deadline_s = self.rank, range(self.world), self.deadline_s
         if device.type == "cuda":
-            return TorchDistLink(self.rank, self.world, "nccl", store=store, deadline_s=deadline_s, host=self.address)
+            if len(self.hosts) > 1 and not self.insecure:
+                raise ConfigError(
+                    "NCCL's traffic between hosts is not encrypted. If you trust the network, add --insecure."
+                )
+            own = torch_store_by_store(rank, 0, store, self.address, deadline_s)
+            return TorchDistLink(rank, self.world, "nccl", store=own, deadline_s=deadline_s, host=self.address)
         if messages or supported() is not None or len(self.hosts) == self.world:
-            return join_by_store(self.rank, ranks, store, address=self.address, deadline_s=deadline_s)
+            return join_by_store(rank, ranks, store, address=self.address, deadline_s=deadline_s, key=self.key)
         if len(self.hosts) == 1:
-            return meet_in_memory(self.rank, ranks, store, nbytes, deadline_s, ranks)
-        return join_hosts(self.rank, self.hosts, store, address=self.address, nbytes=nbytes, deadline_s=deadline_s)
+            return meet_in_memory(rank, ranks, store, nbytes, deadline_s, ranks)
+        return join_hosts(
+            rank, self.hosts, store, address=self.address, nbytes=nbytes, deadline_s=deadline_s, key=self.key
+        )
 
     def own_device(self) -> torch.device:
         """Return this worker's GPU and make it the current device, or return the CPU if there are too few GPUs."""
         num = torch.cuda.device_count() if torch.cuda.is_available() else 0
         has_own = num == 1 and self.place is not None  # a launcher may expose only one GPU to each process
-        if num < max(map(len, self.hosts)) and not has_own:
+        if num < max(map(len, self.process.spec.hosts if self.process.spec else self.hosts)) and not has_own:
             return torch.device("cpu")
         device = torch.device("cuda", self.local_rank % num)
         torch.cuda.set_device(device)

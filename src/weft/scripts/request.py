@@ -9,10 +9,8 @@ import dataclasses
 import datetime
 import secrets
 import shlex
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -20,14 +18,13 @@ from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
 from weft.config import Config, RunFolder, TaskRef
 from weft.driver import validation
-from weft.errors import ConfigError, Incompatible
+from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.scripts.spec import DEADLINE_S, Request
 from weft.settings.options import parse_assignments
-from weft.utils.safe_text import sanitize
 
-LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
-DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
+PATTERN, RUN_DIR = "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
 
 #: The patterns that support scripts, with their supported options.
 SUPPORTED_OPTIONS = {
@@ -51,75 +48,6 @@ IN_THE_LOOP = {
     "autocast": "compute the loss under torch.autocast",
 }
 WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it with `weft run`"
-
-
-class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The requested settings of a script's run. None means unspecified."""
-
-    pattern: str | None = None
-    options: dict[str, Any] = {}
-    run_dir: str | None = None
-    track: str | None = None
-    keep: int | None = None
-    deadline_s: float | None = None
-
-    def merged(self, other: Request, where: str) -> Request:
-        """Combine these settings with ``other``, and raise ConfigError if they conflict.
-
-        ``where`` names the source of ``other`` in the error message.
-        """
-        said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
-        for name in said.keys() - {"options"}:
-            own, theirs = self._meaning(name), other._meaning(name)
-            if own not in (None, theirs):
-                raise ConfigError(
-                    f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "
-                    "of the two settings."
-                )
-        return msgspec.structs.replace(self, **said)
-
-    def _meaning(self, name: str) -> object:
-        value = getattr(self, name)
-        if value is not None and name == "pattern":
-            return registry.build(value, self.options)
-        return str(Path(value).resolve()) if value is not None and name == "run_dir" else value
-
-
-class TrialSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of a ``--check-equivalence`` trial. ``tape`` is the folder for the single process's recording."""
-
-    tape: str
-    steps: int
-    tolerance: float | None
-
-
-class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings that `weft launch` passes to a worker.
-
-    ``store`` is the rendezvous file, and ``notes`` is the file in which workers report their progress to the launcher.
-    """
-
-    request: Request
-    rank: int
-    world: int
-    store: str
-    notes: str
-    folder: str  # the run folder, which the launcher has created and locked
-    trial: TrialSettings | None = None
-    is_verified: bool = False  # the script has passed the equivalence check
-
-
-class Note(msgspec.Struct, frozen=True):
-    """A worker's report to the launcher. If the worker failed, ``error`` holds the result of ``errors.to_wire``."""
-
-    rank: int
-    prepared: bool = False
-    error: dict[str, Any] | None = None
-    verdict: str = ""  # the result of an equivalence trial
-
-
-def say(text: str) -> None:
-    print(f"weft: {sanitize(text)}", file=sys.stderr, flush=True)
 
 
 def request_from_environment(environ: Mapping[str, str]) -> Request:

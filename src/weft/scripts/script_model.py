@@ -24,16 +24,18 @@ from weft.patterns.training.running_buffers import saved_buffers
 from weft.patterns.update import Update
 
 
-def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
+def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: bool = True) -> Facts:
     """Describe the parameters, buffers and device of ``model`` without running it.
 
-    Raises Incompatible or ConfigError if the pattern cannot train this model.
+    With ``checks``, this raises Incompatible or ConfigError if the pattern cannot train the model.
     """
-    if lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]:
+    if checks and (lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]):
         raise Incompatible(
             f"Parameter {lazy[0]!r} is not initialized. Run a batch through the model before run.prepare."
         )
-    if any(isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()):
+    if checks and any(
+        isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()
+    ):
         raise Incompatible(
             "The model is wrapped in (Distributed)DataParallel, which Weft replaces. Remove the wrapper."
         )
@@ -44,7 +46,7 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
     settled = saved_buffers(model) if config.pattern == "gossip" else ()
     facts = Facts(
         params=[
-            ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, p.requires_grad, id(p) in sparse)
+            ParamFact(n, tuple(p.shape), dtype_name(p), p.numel() * p.element_size(), p.requires_grad, id(p) in sparse)
             for n, p in model.named_parameters()
         ],
         buffers=[
@@ -62,7 +64,7 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
         optimizer=OptimizerFacts(state_bytes=0, name="optimizer", why_no_momentum="it is the script's own"),
     )
     pattern = registry.build(config.pattern, config.pattern_options)
-    if not pattern.capabilities.splits_model:
+    if checks and not pattern.capabilities.splits_model:
         pattern.check(facts, msgspec.structs.replace(config, steps=1, batch=config.workers))
     return facts
 
@@ -98,8 +100,11 @@ class ScriptModel(PeerModel):
         self.optimizer_state = dict
         self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
 
-    def gradients(self) -> Update:
+    def follow_buffers(self) -> None:
         self.late_buffers = [*self.late_buffers, *self.buffers.after_step()]
+
+    def gradients(self) -> Update:
+        self.follow_buffers()
         return collect_gradients(self.params, self.sparse, self.no_gradients())
 
     def no_gradients(self) -> Update:

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from weft.patterns.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.scripts.hints import is_script_file
 from weft.scripts.local_batches import checksum_of_samples
-from weft.scripts.lockstep import is_script_file
 
 Keys = tuple[Any, ...]  # the attribute names and item keys that lead from an object to a value inside it
 

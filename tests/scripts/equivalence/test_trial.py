@@ -166,7 +166,11 @@ def test_the_file_guard_undoes_every_change(tmp_path):
         return {path: path.is_file() and (path.is_symlink(), path.read_text()) for path in work.rglob("*")}
 
     before = contents()
-    subprocess.run([sys.executable, "-m", file_guard.__name__, journal, "train.py"], cwd=work, check=True, timeout=100)
+    guarded = (
+        "import pathlib, runpy, sys; from weft.scripts.equivalence.file_guard import FileGuard; "
+        "sys.addaudithook(FileGuard(pathlib.Path(sys.argv[1]))); runpy.run_path('train.py')"
+    )
+    subprocess.run([sys.executable, "-c", guarded, journal], cwd=work, check=True, timeout=100)
     assert contents() != before
     file_guard.undo(journal)
     assert contents() == before

@@ -319,21 +319,6 @@ def connect_store(
     return prefixed
 
 
-def file_store(path: str, deadline_s: float) -> Store:
-    """Return a file-based store for the processes of one host, which needs no port."""
-    from torch._C._distributed_c10d import FileStore
-
-    store = FileStore(path)
-    store.set_timeout(timedelta(seconds=deadline_s))
-    return store
-
-
-def part_of_store(store: Store, name: str) -> Store:
-    from torch._C._distributed_c10d import PrefixStore
-
-    return PrefixStore(name, store)
-
-
 class _Slot(NamedTuple):
     digest: bytes
     num_rows: int  # length of this rank's tensor in an all_gather

@@ -53,6 +53,11 @@ class Setting:
     balance: str = "none"
     can_balance: bool = False  # both the pattern and the partition support balancing
     saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
+    is_script: bool = False  # the batch size and the data loading are then the script's business
+
+    @property
+    def larger_batch(self) -> str:
+        return "a larger batch size" if self.is_script else "a larger --batch"
 
     def is_crowded(self, num_workers: int) -> bool:
         return num_workers * self.threads + self.servers > self.cores
@@ -164,10 +169,12 @@ def _loading(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting:
     if others and split[who].loading >= 2 * statistics.median(others):
         return _slow_loader(split, who, setting)
     each = statistics.mean(w.loading for w in split)
+    cure = "Decode them once in data() and keep tensors (a TensorDataset is fastest)"
+    if setting.is_script:
+        cure = "Give the DataLoader more num_workers, or decode the examples only once"
     return Diagnosis(
         "loading",
-        f"loading: fetching examples takes {_percent(share)} of the time, {_ms(each)} per step. Decode them once in "
-        "data() and keep tensors (a TensorDataset is fastest).",
+        f"loading: fetching examples takes {_percent(share)} of the time, {_ms(each)} per step. {cure}.",
     )
 
 
@@ -180,7 +187,7 @@ def _latency(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting:
     return Diagnosis(
         "latency",
         f"latency: message latency takes {_percent(share)} of the time, {_ms(each)} per step over "
-        f"{setting.transport}. To exchange less often, use a larger --batch{_or(_fewer_exchanges(setting))}.",
+        f"{setting.transport}. To exchange less often, use {setting.larger_batch}{_or(_fewer_exchanges(setting))}.",
     )
 
 
@@ -214,11 +221,13 @@ def _bandwidth(split: Sequence[_Worker], workers: Sequence[WorkerTotals], settin
     seconds = sum(w.bandwidth for w in split)
     num_bytes = sum(w.bytes_sent / w.steps for w in workers)
     accumulate = " (and -o accumulate=2 if memory is short)" if setting.pattern == "allreduce" else ""
+    if setting.is_script:
+        accumulate = ", --compress"
     return Diagnosis(
         "bandwidth",
         f"bandwidth: sending {_megabytes(num_bytes / len(workers))} per step takes {_percent(share)} of the time, at "
-        f"{_megabytes(num_bytes / seconds)}/s over {setting.transport}. To send less per example, use a larger --batch"
-        f"{accumulate}{_or(_fewer_exchanges(setting))}.",
+        f"{_megabytes(num_bytes / seconds)}/s over {setting.transport}. To send less per example, use "
+        f"{setting.larger_batch}{accumulate}{_or(_fewer_exchanges(setting))}.",
     )
 
 
@@ -229,8 +238,8 @@ def _exchanges(workers: Sequence[WorkerTotals], setting: Setting, share: float) 
     return Diagnosis(
         "exchanges",
         f"exchanges: workers spend {_percent(share)} of the time sending {whom} {_megabytes(each)} per step through "
-        "shared memory, which is the fastest transport. To exchange less often, use a larger "
-        f"--batch{_or(_fewer_exchanges(setting))}.",
+        "shared memory, which is the fastest transport. To exchange less often, use "
+        f"{setting.larger_batch}{_or(_fewer_exchanges(setting))}.",
     )
 
 
@@ -262,7 +271,11 @@ def _compute(num_workers: int, setting: Setting, share: float) -> Diagnosis:
             f"More workers will not help, because all {setting.cores} cores are used by {num_workers} "
             f"worker{'s' if num_workers > 1 else ''}. Use a faster machine or a GPU."
         )
-    return Diagnosis("compute", f"compute: the task's own computation takes {_percent(share)} of the time. {cure}")
+    return Diagnosis(
+        "compute",
+        f"compute: the {'script' if setting.is_script else 'task'}'s own computation takes {_percent(share)} of "
+        f"the time. {cure}",
+    )
 
 
 def _balance_remedy(setting: Setting, who: int) -> str:

@@ -1,9 +1,7 @@
-"""Runs a script and records its file changes, so that they can be undone after the equivalence check.
+"""Records a script's file changes, so that they can be undone after the equivalence check.
 
-Usage: ``python -m weft.scripts.equivalence.file_guard JOURNAL [-m] SCRIPT ARGS``
-
-Changes are detected if they go through ``open``, ``os``, ``shutil`` or ``torch.save``. Cache folders are exempt, so
-that pretrained models are downloaded only once.
+Changes are detected if they go through ``open``, ``os``, ``shutil`` or ``patching.NATIVE_WRITERS``. Cache folders are
+exempt, so that pretrained models are downloaded only once.
 """
 
 from __future__ import annotations
@@ -11,15 +9,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import runpy
 import secrets
 import shutil
 import sys
 from pathlib import Path
 from typing import Any
 
+from weft.scripts.patching import CACHE_VARIABLES, entry_path
+
 ENTRIES = "journal.jsonl"
-CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
 
 
 class FileGuard:
@@ -71,8 +69,7 @@ class FileGuard:
 
 def resolve(file: Any, dir_fd: int) -> str:
     """Return the absolute path of a directory entry, without following it if it is a symbolic link."""
-    folder = os.readlink(f"/proc/self/fd/{dir_fd}") if dir_fd >= 0 else os.getcwd()
-    path = Path(folder, os.fsdecode(file))
+    path = Path(entry_path(file, dir_fd))
     return os.path.normpath(path.parent.resolve() / path.name)
 
 
@@ -97,29 +94,3 @@ def undo(journal: Path) -> None:
                 os.rename(other, path)
             except OSError:  # the script has made a new folder there, with files that the guard did not see
                 print(f"weft: warning: could not move {other} back to {path} after the check", file=sys.stderr)
-
-
-def main() -> None:
-    import torch
-
-    guard, save = FileGuard(Path(sys.argv[1]).resolve()), torch.save
-
-    def guarded_save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(f, str | os.PathLike):  # torch opens the file in C++, which raises no audit event
-            guard.protect(os.path.realpath(f))
-        save(obj, f, *args, **kwargs)
-
-    torch.save = guarded_save
-    sys.addaudithook(guard)
-    if sys.argv[2] == "-m":
-        sys.argv = sys.argv[3:]
-        sys.path.insert(0, os.getcwd())
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-    else:
-        sys.argv = sys.argv[2:]
-        sys.path.insert(0, os.path.dirname(os.path.realpath(sys.argv[0])))
-        runpy.run_path(sys.argv[0], run_name="__main__")
-
-
-if __name__ == "__main__":
-    main()

@@ -3,31 +3,26 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import msgspec
+
 from weft.config import RunFolder
-from weft.errors import Incompatible, MemberFailed, NotEquivalent
+from weft.driver import Interrupts
+from weft.errors import Incompatible, Interrupted, MemberFailed, NotEquivalent
+from weft.scripts.console import Warnings, own_streams, write
 from weft.scripts.equivalence import file_guard
-from weft.scripts.processes import run_workers
-from weft.scripts.request import Request, TrialSettings, say
+from weft.scripts.spec import Request, ScriptSpec, TrialSettings, say
+from weft.scripts.supervisor import Audience, open_session, supervise_script
 
 #: Trials disable trackers and compilation, and use full float32 precision on GPUs.
 ENVIRONMENT = {"WANDB_MODE": "disabled", "TORCHDYNAMO_DISABLE": "1", "NVIDIA_TF32_OVERRIDE": "0"}
 
 
-def check_equivalence(
-    arguments: Sequence[str],
-    request: Request,
-    workers: int,
-    environment: Mapping[str, str],
-    steps: int,
-    tolerance: float | None,
-) -> bool:
-    """Run the script's first steps in a single process and on ``workers`` workers, and print the verdict.
+def check_equivalence(spec: ScriptSpec, steps: int, tolerance: float | None, interrupts: Interrupts) -> bool:
+    """Run the script's first steps in a single process and on several workers, and print the verdict.
 
     Args:
-        arguments: The arguments of ``python`` that run the script.
         tolerance: The largest relative difference of the gradients, or None to choose it by dtype.
 
     Returns:
@@ -37,32 +32,36 @@ def check_equivalence(
         NotEquivalent: If they differ.
     """
     say(
-        f"Checking equivalence: the script runs twice for {steps} step(s), in a single process and on {workers} "
+        f"Checking equivalence: the script runs twice for {steps} step(s), in a single process and on {spec.workers} "
         "workers. Its changes to files through Python or torch.save() are undone. Other side effects happen each "
         "time."
     )
     with tempfile.TemporaryDirectory(prefix="weft-check-") as scratch:
-        settings = TrialSettings(tape=scratch, steps=steps, tolerance=tolerance)
-        for world in (1, workers):
-            verdict = run_trial(arguments, request, world, {**environment, **ENVIRONMENT}, settings)
+        for world in (1, spec.workers):
+            settings = TrialSettings(
+                tape=scratch, steps=steps, tolerance=tolerance, journal=f"{scratch}/journal-{world}"
+            )
+            verdict = run_trial(msgspec.structs.replace(spec, workers=world), settings, interrupts)
     say(verdict)
     return verdict.startswith("equal")
 
 
-def run_trial(
-    arguments: Sequence[str], request: Request, world: int, environment: Mapping[str, str], settings: TrialSettings
-) -> str:
-    """Run the script's first steps on ``world`` processes, undo its file changes, and return the verdict.
+def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts) -> str:
+    """Run the script's first steps on this machine, undo its file changes, and return the verdict.
 
     Trials always use ``allreduce``, because the check tests the script and not the pattern.
     """
+    world, journal = spec.workers, Path(settings.journal)
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
-    journal = Path(settings.tape, f"journal-{world}")
     journal.mkdir()
-    guarded = ["-P", "-m", file_guard.__name__, str(journal), *arguments]
-    plain = Request(pattern="allreduce", run_dir=str(folder.path), deadline_s=request.deadline_s)
+    plain = Request(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)
+    spec = msgspec.structs.replace(spec, request=plain, restarts=0, environment=ENVIRONMENT, trial=settings)
+    audience = Audience(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
     try:
-        notes = run_workers(guarded, plain, world, folder, environment, trial=settings)
+        with open_session(spec, shares_stdin=True) as session:
+            _, notes = supervise_script(spec, folder, session, audience, interrupts)
+    except Interrupted:
+        raise Interrupted("Stopped during the equivalence check.") from None
     except MemberFailed as error:
         where = "in a single process" if world == 1 else f"on {world} workers"
         message = f"The script failed {where} during the equivalence check: {error.cause}"
@@ -71,9 +70,9 @@ def run_trial(
         raise NotEquivalent(f"{error.message}\nNothing was trained.") from None
     finally:
         file_guard.undo(journal)
-    if not (verdict := next((note.verdict for note in notes if note.verdict), "")):
+    if not (verdict := str(notes.get("verdict", ""))):
         raise Incompatible(
             "--check-equivalence has nothing to compare, because the script ended without passing a model to "
-            "run.prepare. See docs/scripts.md."
+            "run.prepare. See docs/attach.md."
         )
     return verdict

@@ -22,8 +22,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_map_only
 
+from weft.scripts.hints import is_script_file
 from weft.scripts.local_batches import LocalBatch
-from weft.scripts.lockstep import is_script_file
 
 aten = torch.ops.aten
 

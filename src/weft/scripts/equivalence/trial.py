@@ -26,8 +26,8 @@ from weft.scripts.equivalence.replay import Replay, Tape
 from weft.scripts.local_batches import LocalBatch, are_close, checksum
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.random_numbers import seed_all
-from weft.scripts.request import TrialSettings
 from weft.scripts.script_state import is_generator, script_variables
+from weft.scripts.spec import TrialSettings
 
 #: The largest difference, relative to the gradient's norm, by the least precise dtype that the script computes in.
 TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 2**-7, torch.bfloat16: 2**-5}

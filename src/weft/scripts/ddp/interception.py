@@ -1,0 +1,138 @@
+"""The wrappers around torch's functions through which Weft follows an unmodified script.
+
+This module is imported as soon as the script has imported torch. The rest of Weft is imported when training begins.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import dataloader
+
+from weft.clusters.base import resolve
+from weft.errors import Incompatible
+from weft.scripts.metrics import capture_framework_logs
+from weft.scripts.patching import Patches
+from weft.scripts.process import Process, this_process
+
+#: Methods of the wrapper that need torch's own reducer, and what a script does with each.
+OWN_COMMUNICATION = {
+    "register_comm_hook": "registers its own communication hook",
+    "_register_builtin_comm_hook": "registers its own communication hook",
+    "join_hook": "uses DistributedDataParallel.join() for uneven inputs",
+}
+_stores: list[Any] = []  # kept alive until the process exits
+
+
+def prepare_process_groups(listener: Any, deadline_s: float | None, is_allowed: bool) -> None:
+    """Prepare for the script's call of ``init_process_group``.
+
+    Rank 0 serves the store on ``listener``, because torch would listen on all interfaces. torch then shares that
+    server.
+    """
+    if listener is not None:
+        address, port = listener.getsockname()[:2]
+        options = {"wait_for_workers": False, "multi_tenant": True, "master_listen_fd": listener.detach()}
+        _stores.append(dist.TCPStore(address, port, is_master=True, **options))
+
+    def init_process_group(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if not is_allowed:
+            raise Incompatible(
+                "The script starts a torch.distributed process group, whose traffic between hosts is neither encrypted "
+                "nor authenticated. If you trust the network, add --insecure."
+            )
+        if deadline_s is not None and len(args) < 3:
+            kwargs["timeout"] = timedelta(seconds=deadline_s)
+        this_process().send({"has_process_group": True})
+        original(*args, **kwargs)
+
+    for module in (dist, dist.distributed_c10d):
+        Patches().around(module, "init_process_group", init_process_group)
+
+
+def eager(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep ``torch.compile`` from tracing ``call``. Unlike ``torch.compiler.disable``, this imports nothing yet."""
+    return torch._disable_dynamo(lambda *args, **kwargs: call(*args, **kwargs))
+
+
+def intercept(process: Process) -> None:
+    if not process.is_intercepted:
+        process.is_intercepted = True
+        Interception(process).install()
+
+
+class Interception:
+    """Passes the script's calls of torch to its ``DDPRun``, which is created when it is first needed."""
+
+    def __init__(self, process: Process) -> None:
+        self.process, self.patches = process, process.patches
+        self._depth = 0  # of backward passes, which activation checkpointing nests
+
+    @property
+    def run(self) -> Any:
+        if self.process.run is None:
+            self.process.run = resolve("weft.scripts.ddp.run:start")(self.process)
+        return self.process.run
+
+    def install(self) -> None:
+        patches = self.patches
+        patches.around(DistributedDataParallel, "__init__", self._wrap)
+        patches.before(DistributedDataParallel, "forward", eager(self._before_forward))
+        for name, why in OWN_COMMUNICATION.items():
+            patches.before(DistributedDataParallel, name, partial(self._release, why))
+        patches.around(torch.autograd, "backward", eager(self._backward))
+        patches.around(dataloader._BaseDataLoaderIter, "__next__", self._load)
+        for name in ("train", "state_dict", "load_state_dict", "cpu", "__getstate__"):
+            patches.before(nn.Module, name, partial(self._before_use, name))
+        register_optimizer_step_post_hook(eager(self._after_step))
+        capture_framework_logs(patches, self.process.log)
+
+    def _wrap(self, construct: Callable[..., None], ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
+        self.run.before_wrapping()
+        construct(ddp, *args, **kwargs)
+        self.run.adopt(ddp)
+
+    def _before_forward(self, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
+        if torch.is_grad_enabled():
+            self.run.before_forward(ddp, (args, kwargs))
+
+    def _release(self, why: str, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
+        self.run.release(ddp, why)
+
+    def _backward(self, backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if self._depth or not self.process.is_main_thread:
+            backward(*args, **kwargs)
+            return
+        self.run.in_backward, self._depth = True, 1
+        try:
+            backward(*args, **kwargs)
+        finally:
+            self.run.in_backward, self._depth = False, 0
+        self.run.after_backward()
+
+    def _load(self, load: Callable[[Any], Any], iterator: Any) -> Any:
+        began_s = time.perf_counter()
+        try:
+            return load(iterator)
+        finally:
+            if self.process.run is not None and self.process.is_main_thread:
+                self.run.clock.loading_s += time.perf_counter() - began_s
+
+    def _before_use(self, method: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> None:
+        if torch.compiler.is_compiling() or self.process.run is None or not self.process.is_main_thread:
+            return
+        if method != "train" or not next(iter((*args, *kwargs.values())), True):
+            self.run.before_use(module, method)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        if self.patches.is_active and self.process.is_main_thread:
+            self.run.after_step(optimizer)

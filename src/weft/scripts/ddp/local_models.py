@@ -1,0 +1,179 @@
+"""Local SGD and gossip for unmodified scripts: when the workers exchange their models.
+
+A script may evaluate or save its model at any time, often on rank 0 alone. To give it the averaged model there, the
+workers hold a *meeting*, an exchange of a few bytes, at everything that they do between a backward pass and the next
+training forward pass. A worker that reaches a collective or a forward pass waits there, and takes part in the averaging
+that another worker asks for.
+
+Scheduled rounds also run at the next forward pass, and not in ``optimizer.step()``. They therefore stay aligned if one
+worker skips a step, as GradScaler does, and if a model has several optimizers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from enum import IntEnum
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from weft.comm.link import Link
+from weft.errors import Incompatible
+from weft.patterns.facts import Facts
+from weft.scripts.ddp.reducer import Reducer
+from weft.scripts.local_steps import periodic_exchange
+from weft.scripts.recorder import Recorder
+
+EVERY_STEP = 10  # consecutive steps with an extra round, after which Weft warns
+NOT_AVERAGED = (
+    "The script evaluates or saves one worker's local model, which differs from the workers' average. Weft can average "
+    "the models only between optimizer.step() and the next forward pass with gradients. Evaluate under "
+    "torch.no_grad(), and call model.eval() or state_dict() before that forward pass."
+)
+
+
+class Reason(IntEnum):
+    """Why a worker comes to a meeting."""
+
+    TRAIN = 0  # it starts a training forward pass
+    COLLECTIVE = 1  # it calls a collective of the script's own process group
+    USE = 2  # it evaluates, saves or loads a model
+    LEAVE = 3  # it exits, or calls something that only some workers call
+
+
+class LocalModel(Reducer):
+    """A model that each worker trains on its own.
+
+    Attributes:
+        has_stepped: Whether this worker's optimizer has stepped since the last meeting.
+        has_step: Whether any worker has taken a step that the exchange has not counted yet.
+        is_averaged: Whether all workers had the same model after the last step that the exchange counted.
+        is_loaded: Whether the script may have loaded other weights since that step.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        facts: Facts,
+        link: Link,
+        recorder: Recorder,
+        on_gradient: Callable[[], None],
+    ) -> None:
+        super().__init__(ddp, facts, link, recorder, on_gradient)
+        self.exchange = periodic_exchange(self.replica)
+        if self.exchange.rule_before_step or self.exchange.every == "epoch":
+            option = f"rule={self.exchange.rule_before_step}" if self.exchange.rule_before_step else "every=epoch"
+            raise Incompatible(
+                f"{option} is not supported for an unmodified script, whose epochs and steps Weft does not control. "
+                "Choose another value, or use weft.attach()."
+            )
+        ddp.forward_sync_buffers = False  # they are averaged with the parameters
+        self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
+        self.root = id(ddp.module)
+        self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
+        self.parameters = {id(p) for p in self.replica.params.values()}
+
+    @property
+    def differs(self) -> bool:
+        return self.has_stepped or self.has_step or not self.is_averaged
+
+    def advance(self) -> None:
+        """Count the latest step, and exchange the models if a round is due."""
+        replica, exchange = self.replica, self.exchange
+        if self.is_loaded and not self.has_step:
+            exchange.rebase()
+            exchange.announce_model()
+        elif self.has_step:
+            replica.follow_buffers()
+            exchange.gradients(replica.no_gradients())
+            replica.step += 1
+            self.is_averaged = exchange.is_global and exchange.is_due(replica.step)
+            exchange.parameters(replica.step)
+        self.has_step = self.is_loaded = False
+
+    def average(self) -> bool:
+        """Give all workers the same model. Return True if that took an extra round."""
+        if self.has_step:
+            self.advance()
+        if self.is_averaged:
+            return False
+        self.exchange.average()
+        self.is_averaged = True
+        return True
+
+
+class Meetings:
+    """Coordinates the local models of one worker with those of the others."""
+
+    def __init__(self, link: Link, warn: Callable[[str], None]) -> None:
+        self.link, self.warn = link, warn
+        self.models: list[LocalModel] = []
+        self.is_open = False  # a backward pass has ended, and no training forward pass has begun since
+        self.is_busy = False
+        self._extra_rounds = (0, 0)  # the step of the latest one, and how many consecutive steps have had one
+
+    def before_training(self, model: LocalModel) -> None:
+        self.meet(Reason.TRAIN, model)
+        if model.has_step or model.is_loaded:
+            with self._exchanging(model):
+                model.advance()
+
+    def before_use(self, model: LocalModel) -> None:
+        if model.differs and not self.is_busy:
+            self.meet(Reason.USE, model)
+            if model.differs:
+                self.warn(NOT_AVERAGED)
+
+    def meet(self, reason: Reason, model: LocalModel | None = None) -> None:
+        """Wait until the other workers can follow this one, and average the models that any of them asks for."""
+        models = self.models
+        while self.is_open and not self.is_busy:
+            rows = torch.zeros(self.link.world, 2 + len(models), dtype=torch.float32, device="cpu")
+            rows.numpy()[self.link.rank] = (
+                reason,
+                models.index(model) if model else -1,
+                *(m.has_stepped for m in models),
+            )
+            self.link.all_reduce([rows])
+            reasons, numbers, *stepped = rows.T.tolist()
+            for each, flags in zip(models, stepped, strict=True):
+                each.has_stepped, each.has_step = False, each.has_step or any(flags)
+            wanted = {int(number) for why, number in zip(reasons, numbers) if why == Reason.USE}
+            is_unanimous = len({*zip(reasons, numbers)}) == 1
+            if Reason.LEAVE in reasons or not (wanted or is_unanimous):
+                wanted, self.is_open = set(range(len(models))), False
+            elif not wanted:
+                self.is_open = reason != Reason.TRAIN
+            for number in sorted(wanted):
+                self._average(models[number])
+            if reason == Reason.USE or not wanted:
+                return
+
+    def _average(self, model: LocalModel) -> None:
+        with self._exchanging(model):
+            is_extra = model.average()
+        if is_extra:
+            step, count = self._extra_rounds
+            self._extra_rounds = model.replica.step, count + 1 if model.replica.step <= step + 1 else 1
+            if self._extra_rounds[1] == EVERY_STEP * len(self.models):
+                self.warn(
+                    "The script evaluates, saves or copies its model in every step, so Weft averages the models in "
+                    "every step and saves no communication. Call model.eval() and state_dict() less often."
+                )
+
+    @contextlib.contextmanager
+    def _exchanging(self, model: LocalModel) -> Iterator[None]:
+        """Leave the modes that the script may be in, and keep any autograd graph of the model usable."""
+        parameters = tuple(model.replica.params.values())
+        self.is_busy = True
+        try:
+            with (
+                torch.inference_mode(False),
+                torch.no_grad(),
+                torch.autocast(parameters[0].device.type, enabled=False),
+                torch.autograd._unsafe_preserve_version_counter(parameters),
+            ):
+                yield
+        finally:
+            self.is_busy = False

@@ -1,0 +1,164 @@
+"""Replaces the gradient reducer of a ``DistributedDataParallel`` wrapper with one of Weft's exchanges."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from weft.codecs.spec import NONE
+from weft.comm.link import Link
+from weft.errors import Incompatible
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
+from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.facts import Facts
+from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
+from weft.patterns.training.flat_buffers import all_finite
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
+from weft.patterns.update import Dense
+from weft.scripts.recorder import Recorder
+from weft.scripts.script_model import ScriptModel
+
+
+class NoLogger:
+    """A stand-in for the wrapper's logger, which would keep the buckets of torch's reducer in memory."""
+
+    def _get_ddp_logging_data(self) -> Any:
+        return SimpleNamespace(strs_map={}, ints_map={})
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *args: None
+
+
+class Reducer:
+    """A reducer that does not communicate. Subclasses do.
+
+    As in torch, a forward pass outside ``no_sync()`` arms the reducer, and the next backward pass that reaches the
+    model's parameters then calls ``reduce``.
+
+    Args:
+        on_gradient: Called for the first gradient of an armed backward pass.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        facts: Facts,
+        link: Link,
+        recorder: Recorder,
+        on_gradient: Callable[[], None],
+    ) -> None:
+        self.wrapper, self.link, self.on_gradient = weakref.ref(ddp), link, on_gradient
+        self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.tell)
+        self.is_armed = self.is_due = False
+        self._syncs_buffers = ddp.forward_sync_buffers
+        self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self.replica.params.values()]
+        vars(ddp).update(reducer=self, logger=NoLogger())
+
+    def _on_gradient(self, parameter: Tensor) -> None:
+        if self.is_armed and not self.is_due:
+            self.is_due = True
+            self.on_gradient()
+
+    def reduce(self) -> None:
+        self.is_armed = self.is_due = False
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self.link.close()
+
+    def restore(self, ddp: DistributedDataParallel) -> None:
+        """Give the wrapper torch's own reducer again."""
+        self.close()
+        parameters, is_sparse = ddp._build_params_for_reducer()
+        ddp._ddp_init_helper(
+            parameters, is_sparse, ddp._build_debug_param_to_name_mapping(parameters), ddp.static_graph
+        )
+        ddp.forward_sync_buffers = self._syncs_buffers
+        if ddp.static_graph:
+            ddp.static_graph = False
+            ddp._set_static_graph()
+
+    # The part of torch's interface that the wrapper and Lightning call
+
+    def prepare_for_backward(self, outputs: Any) -> None:
+        self.is_armed = True
+
+    def _rebuild_buckets(self) -> bool:
+        return False
+
+    def prepare_for_forward(self) -> None: ...
+    def _delay_all_reduce(self) -> None: ...
+    def _set_static_graph(self) -> None: ...
+
+
+class AllReducer(Reducer):
+    """Averages the gradients at the end of the backward pass. The wrapper still broadcasts the buffers itself."""
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        facts: Facts,
+        link: Link,
+        recorder: Recorder,
+        on_gradient: Callable[[], None],
+    ) -> None:
+        super().__init__(ddp, msgspec.structs.replace(facts, buffers=[]), link, recorder, on_gradient)
+        pattern = cast(AllReduce, self.replica.ctx.pattern)
+        self.compresses, self.keeps_views = pattern.compress != NONE, ddp.gradient_as_bucket_view
+        why = pattern.why_not_overlapped(facts, recorder.config, link.transport)
+        if not (why := why or "a static graph may use a gradient twice" * ddp.static_graph):
+            self.exchange: GradientAllReduce = OverlappedAllReduce(
+                self.replica, link, pattern.bucket_bytes(recorder.config)
+            )
+        elif pattern.overlap == "on":
+            raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
+        else:
+            self.exchange = GradientAllReduce(self.replica, link, compress=pattern.compress)
+
+    def prepare_for_backward(self, outputs: Any) -> None:
+        super().prepare_for_backward(outputs)
+        if self.replica.before_last_backward is not None:
+            self.replica.before_last_backward()
+
+    @torch.no_grad()
+    def reduce(self) -> None:
+        super().reduce()
+        replica = self.replica
+        own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
+        if self.compresses and not self._is_finite_everywhere(own.tensors()):
+            # a non-finite value would stay in the codec's state, and GradScaler must see the overflow
+            for tensor in own.tensors():
+                tensor.fill_(math.nan)
+            return
+        mean = self.exchange.gradients(own)
+        replica.step += 1
+        if not self.keeps_views:  # the script may keep references to its gradients, as it can under DDP
+            sources, targets = list[Tensor](), list[Tensor]()
+            for name, entry in mean.entries.items():
+                if isinstance(entry, Dense):
+                    grad = replica.params[name].grad
+                    sources.append(entry.tensor)
+                    targets.append(torch.empty_like(replica.params[name]) if grad is None else grad)
+                    mean.entries[name] = Dense(targets[-1])
+            if targets:
+                torch._foreach_copy_(targets, sources)
+        assign_gradients(mean, replica.params)
+
+    def _is_finite_everywhere(self, tensors: list[Tensor]) -> bool:
+        self.link.all_reduce(
+            [flag := torch.tensor([float(not all_finite(tensors))], device=self.replica.ctx.device)], op="max"
+        )
+        return not flag
+
+    def close(self) -> None:
+        self.exchange.close()
+        super().close()

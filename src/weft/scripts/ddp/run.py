@@ -1,0 +1,300 @@
+"""The run of an unmodified script, which takes over the communication of its ``DistributedDataParallel`` wrappers."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import traceback
+import warnings
+import weakref
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.autograd import Variable
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from weft.comm.link import Link, all_gather_object
+from weft.cost import ring_all_reduce_bytes
+from weft.errors import DeadlineExceeded, Incompatible
+from weft.patterns.facts import Facts
+from weft.scripts.connection import connect_later
+from weft.scripts.ddp.interception import eager
+from weft.scripts.ddp.local_models import LocalModel, Meetings, Reason
+from weft.scripts.ddp.reducer import AllReducer, Reducer
+from weft.scripts.ddp.step_clock import StepClock
+from weft.scripts.loop_checks import parameters_of
+from weft.scripts.preparation import open_link
+from weft.scripts.process import Process
+from weft.scripts.recorder import Recorder, describe_pattern
+from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.script_model import facts_of
+
+#: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
+COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
+POINT_TO_POINT = ("send", "recv", "shutdown")
+
+
+def start(process: Process) -> DDPRun:
+    return DDPRun(process, *connect_later(process))
+
+
+class DDPRun:
+    """One worker's part in the run of an unmodified script.
+
+    Attributes:
+        reducers: The reducers that Weft has put into the script's wrappers, in the order of their creation.
+        obstacle: What the script does that keeps Weft from taking over a wrapper, or "".
+    """
+
+    def __init__(self, process: Process, rendezvous: Rendezvous, recorder: Recorder, link: Link | None = None) -> None:
+        self.process, self.rendezvous, self.recorder, self.link = process, rendezvous, recorder, link
+        self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
+        self.has_settings = self.world > 1 and describe_pattern(recorder.config) != "allreduce"
+        self.reducers: list[Reducer] = []
+        self.meetings: Meetings | None = None
+        self.clock, self.obstacle = StepClock(), ""
+        self.in_backward = self.finished = self._has_gradients = False
+        self._facts: Facts | None = None  # of the first wrapped model
+        self._transport = ""
+        self._unmanaged = weakref.WeakKeyDictionary[nn.Module, int]()  # the bytes that torch's reducer sends per step
+        self._probe: RemovableHandle | None = None
+        process.on_log = recorder.log
+        process.end_first()
+
+    # -- wrappers
+
+    def before_wrapping(self) -> None:
+        if self.meetings is not None:
+            self.meetings.meet(Reason.LEAVE)
+
+    def adopt(self, ddp: DistributedDataParallel) -> None:
+        """Take over a new wrapper. All workers call this together, unless the wrapper is for a subgroup."""
+        config, spec = self.recorder.config, self.process.spec
+        if config.pattern == "sharded" or (spec is not None and spec.trial is not None):
+            option = "--pattern sharded" if config.pattern == "sharded" else "--check-equivalence"
+            raise Incompatible(
+                f"{option} needs a script that calls weft.attach(), but this one uses DistributedDataParallel. Remove "
+                "the option, or convert the script (docs/attach.md)."
+            )
+        self._remove_probe()
+        why = why_not_adopted(ddp, self.world)
+        self.obstacle = why or self.obstacle
+        facts = facts_of(ddp.module, config, self.rendezvous.hosts, checks=self.has_settings and not why)
+        self._facts = self._facts or facts
+        if why or self.world == 1 or (ddp.device.type != "cpu" and not self.has_settings):  # NCCL is best left to torch
+            self._unmanaged[ddp] = (
+                0 if why else ring_all_reduce_bytes(sum(p.nbytes for p in facts.params if p.trainable), self.world)
+            )
+            return
+        self._forget_unused()
+        link = open_link(self.rendezvous, config, facts, ddp.device)
+        reducer = (LocalModel if self.is_local else AllReducer)(ddp, facts, link, self.recorder, self._on_gradient)
+        self.reducers.append(reducer)
+        self._transport = link.transport
+        self._watch_links()
+
+    def _forget_unused(self) -> None:
+        """Close the reducers of wrappers that the script has dropped. Workers may notice that at different times."""
+        if self.link is None and (self.reducers or self.is_local):
+            self.link = self.rendezvous.link(torch.device("cpu"))
+        if self.reducers:
+            assert self.link is not None
+            dropped = all_gather_object(self.link, [each.wrapper() is None for each in self.reducers])
+            for reducer, *flags in list(zip(self.reducers, *dropped, strict=True)):
+                if any(flags):
+                    reducer.close()
+                    self.reducers.remove(reducer)
+
+    def _watch_links(self) -> None:
+        if self.is_local and self.meetings is None:
+            assert self.link is not None
+            self.meetings = Meetings(self.link, partial(self.recorder.warn, on_any_rank=True))
+            for name in dir(dist.ProcessGroup):
+                if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):
+                    is_collective = not name.startswith(POINT_TO_POINT)
+                    call = self._before_collective if is_collective else lambda *_, **__: self._meet(Reason.LEAVE)
+                    self.process.patches.before(dist.ProcessGroup, name, call)
+        if self.meetings is not None:
+            self.meetings.models = [each for each in self.reducers if isinstance(each, LocalModel)]
+        self.clock.watch([*(each.link for each in self.reducers), *filter(None, [self.link])])
+
+    def release(self, ddp: DistributedDataParallel, why: str) -> None:
+        """Give a wrapper back to torch, because the script does something that needs torch's reducer."""
+        self.obstacle = why
+        if isinstance(reducer := vars(ddp).get("reducer"), Reducer):
+            self._meet(Reason.LEAVE)
+            reducer.restore(ddp)
+            self.reducers.remove(reducer)
+            self._transport = self._transport if self.reducers else ""
+            self._watch_links()
+        self._unmanaged[ddp] = 0
+
+    # -- the training loop
+
+    def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
+        self.clock.before_forward(inputs)
+        if isinstance(reducer := vars(ddp).get("reducer"), LocalModel):
+            assert self.meetings is not None
+            self.meetings.before_training(reducer)
+        elif ddp in self._unmanaged:
+            self.clock.report.bytes_sent += self._unmanaged[ddp] * ddp.require_backward_grad_sync
+        elif not isinstance(reducer, Reducer) and ddp.training:
+            self.obstacle = "trains a wrapper that was copied, or created before Weft was set up"
+
+    def _on_gradient(self) -> None:
+        if not self.in_backward:  # the script has kept its own reference to torch.autograd.backward
+            Variable._execution_engine.queue_callback(self.after_backward)
+
+    def after_backward(self) -> None:
+        for reducer in self.reducers:
+            if reducer.is_due:
+                reducer.reduce()
+                if self.meetings is not None:
+                    self.meetings.is_open = True
+                hidden = reducer.replica.report  # an overlapped exchange subtracts the time that backward has hidden
+                for name in ("exchange_s", "wait_s", "hidden_s"):
+                    setattr(self.clock.report, name, getattr(self.clock.report, name) + getattr(hidden, name))
+        self._has_gradients = True
+        self.clock.after_backward(self.world)
+        if self._facts is None and self._probe is None:
+            # Without a wrapper, the next module that is called with gradients reveals the batch.
+            warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
+            self._probe = nn.modules.module.register_module_forward_pre_hook(eager(self._before_call))
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        if self.finished or (self.meetings is not None and self.meetings.is_busy):  # the outer optimizer
+            return
+        if self.meetings is not None:
+            self._mark_stepped(optimizer, self.meetings.models)
+        if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
+            return
+        self._has_gradients, report = False, self.clock.end_step()
+        self._check(optimizer)
+        if not self.recorder.has_plan:
+            facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)
+            self.recorder.prepared(facts, report.examples, self._transport, start="unknown")
+        self.recorder.add(self.recorder.step + 1, report)
+
+    def _mark_stepped(self, optimizer: Optimizer, models: list[LocalModel]) -> None:
+        stepped = {id(p) for p in parameters_of(optimizer)}
+        for model in models:
+            model.has_stepped |= not stepped.isdisjoint(model.parameters)
+        if any(hasattr(each.f_locals.get("self"), "consolidate_state_dict") for each in self._callers()):
+            self.obstacle = "uses ZeroRedundancyOptimizer, which needs the same gradients on all workers"
+
+    def _callers(self) -> list[Any]:
+        """Return the frames above the first optimizer step, and nothing in later steps."""
+        return [] if self.recorder.step else [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+
+    def _check(self, optimizer: Optimizer) -> None:
+        """Raise an error or warn if Weft has no part in the communication of this step."""
+        steps, why = self.recorder.step + 1, self.obstacle
+        if self._facts is not None:
+            self.recorder.check_may_train()
+        elif steps == 1:
+            why = why_unwrapped(optimizer, self._callers())
+        if why and self.world > 1:
+            if self.has_settings and dist.is_initialized():
+                raise Incompatible(
+                    f"The script {why}, so Weft cannot apply {describe_pattern(self.recorder.config)}. Launch it "
+                    "without --pattern and --compress, or change the script. See docs/scripts.md."
+                )
+            effect = "Weft does not take part in its communication, and cannot measure it"
+            if not dist.is_initialized():
+                effect = "each worker trains on its own. On CPUs, Accelerate and Trainer need cpu=True or use_cpu=True"
+            self.recorder.warn(f"The script {why}, so {effect}.")
+        for reducer in self.reducers if steps & (steps - 1) == 0 or steps % 64 == 0 else ():
+            if name := reducer.replica.thawed():
+                self.recorder.warn(
+                    f"Parameter {name!r} was unfrozen after the model was wrapped. As under torchrun, it is not "
+                    "synchronized. Wrap the model first, and then freeze the parameter."
+                )
+
+    # -- evaluating and saving
+
+    def before_use(self, module: nn.Module, method: str) -> None:
+        """Called before the script calls ``eval``, or reads or replaces the weights of any module."""
+        self.clock.pause()
+        for model in self.meetings.models if self.meetings is not None and not self.finished else ():
+            if id(module) == model.root or (method != "train" and id(module) in model.modules):
+                assert self.meetings is not None
+                self.meetings.before_use(model)
+                model.is_loaded |= method == "load_state_dict"
+
+    def _before_collective(self, group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> None:
+        self._meet(Reason.COLLECTIVE if group.size() == self.world else Reason.LEAVE)
+
+    def _meet(self, reason: Reason) -> None:
+        if self.meetings is not None and self.process.is_main_thread:
+            self.meetings.meet(reason)
+
+    def finish(self, error: BaseException | None = None) -> None:
+        if self.finished:
+            return
+        try:
+            if error is None:
+                with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
+                    self._meet(Reason.LEAVE)
+        finally:
+            self.finished = True
+            self._remove_probe()
+            self.process.patches.undo()
+            for reducer in self.reducers:
+                reducer.close()
+            if self.link is not None:
+                self.link.close()
+            self.recorder.close(error)
+
+    def _before_call(self, module: nn.Module, args: Any) -> None:
+        if torch.is_grad_enabled() and not self.in_backward and self.process.is_main_thread:
+            self._remove_probe()
+            self.clock.before_forward(args or inputs_of_call())
+
+    def _remove_probe(self) -> None:
+        if self._probe is not None:
+            self._probe.remove()
+            self._probe = None
+
+
+def inputs_of_call() -> Any:
+    """Return the keyword arguments of the module call in progress, which torch does not pass to a global hook."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "_call_impl")
+    return next((frame.f_locals.get("kwargs") for frame in frames), ())
+
+
+def parameters_as_module(optimizer: Optimizer) -> nn.Module:
+    module = nn.Module()
+    module._parameters.update({str(number): p for number, p in enumerate(parameters_of(optimizer))})  # type: ignore[misc]
+    return module
+
+
+def why_not_adopted(ddp: DistributedDataParallel, world: int) -> str:
+    """Return what the script does with a new wrapper that needs torch's own reducer, or ""."""
+    obstacles = {
+        "wraps a model for only some of its ranks": ddp.process_group.size() != world,
+        "registers its own communication hook": getattr(ddp, "_comm_hooks", ()),
+        "excludes parameters from DistributedDataParallel": any(
+            p.requires_grad and name in ddp.parameters_to_ignore for name, p in ddp.module.named_parameters()
+        ),
+        "spreads a model over several devices": ddp.is_multi_device_module or hasattr(ddp, "device_mesh"),
+        f"trains on {ddp.device.type} devices": ddp.device.type not in ("cpu", "cuda"),
+        "compiles DistributedDataParallel's reducer": ddp._use_python_reducer,
+    }
+    return next((why for why, applies in obstacles.items() if applies), "")
+
+
+def why_unwrapped(optimizer: Optimizer, callers: list[Any]) -> str:
+    """Describe a script that has reached its first optimizer step without a wrapper."""
+    if any(frame.f_globals.get("__name__", "").startswith("deepspeed") for frame in callers):
+        return "uses DeepSpeed"
+    if any(
+        hasattr(p, "device_mesh") or hasattr(p, "_fsdp_flattened") or hasattr(p, "_is_flat_param")
+        for p in parameters_of(optimizer)
+    ):
+        return "uses FSDP or DTensor"
+    return "steps an optimizer without having wrapped a model in DistributedDataParallel"

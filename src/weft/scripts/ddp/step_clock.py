@@ -1,0 +1,66 @@
+"""Measures the steps of an unmodified script."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from weft.comm.link import Link
+from weft.patterns.context import StepReport
+from weft.patterns.training.traffic_meter import Meter
+
+
+class StepClock:
+    """Divides the time from one optimizer step to the next into compute, data loading, communication and waiting.
+
+    If the script evaluates or saves a model after a step, the time until its next training forward pass is left out.
+
+    Attributes:
+        loading_s: The time spent in DataLoaders in this step.
+        batch: The number of examples in the latest forward pass that no backward pass has followed yet.
+    """
+
+    def __init__(self) -> None:
+        self.report, self.meter = StepReport(), Meter({})
+        self.loading_s, self.batch = 0.0, 0
+        self._began_s, self._is_between_steps, self._is_paused = time.perf_counter(), True, True
+
+    def watch(self, links: list[Link]) -> None:
+        self.meter = Meter({str(number): link for number, link in enumerate(links)})
+
+    def pause(self) -> None:
+        self._is_paused |= self._is_between_steps
+
+    def before_forward(self, inputs: Any) -> None:
+        if self._is_paused:
+            self._began_s, self.loading_s = time.perf_counter(), 0.0
+            self.meter.begin()
+        self._is_between_steps = self._is_paused = False
+        self.batch = self.batch or batch_size_of(inputs)
+
+    def after_backward(self, world: int) -> None:
+        self.report.examples += self.batch * world
+        self.batch = 0
+
+    def end_step(self) -> StepReport:
+        report, now_s = self.report, time.perf_counter()
+        self.meter.end(report)
+        report.data_s = self.loading_s
+        report.compute_s = max(1e-9, now_s - self._began_s - report.data_s - report.exchange_s - report.wait_s)
+        self.report, self.loading_s, self._began_s = StepReport(), 0.0, now_s
+        self._is_between_steps, self._is_paused = True, False
+        self.meter.begin()
+        return report
+
+
+def batch_size_of(inputs: Any) -> int:
+    """Return the length of the first tensor in a module's inputs, or 1 if there is none."""
+    for leaf in tree_leaves(inputs):
+        if isinstance(leaf, Tensor) and leaf.dim():
+            return leaf.size(0)
+        if isinstance(inner := getattr(leaf, "data", None), dict) and inner:  # such as a tokenizer's output
+            return batch_size_of(inner)
+    return 1

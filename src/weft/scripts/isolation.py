@@ -1,0 +1,214 @@
+"""Gives a trial of a script its own copy-on-write view of the files, so that it overwrites nothing.
+
+The trial runs in a mirror of the file system. The mirror starts as symbolic links to the real files and folders. An
+audit hook replaces a link with a private copy just before the script changes it. Paths in the script's arguments are
+mapped into the mirror. A write to any other absolute path is rejected, except in cache and temporary folders.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from weft.errors import Incompatible
+from weft.scripts.patching import CACHE_VARIABLES, entry_path, watch_files
+
+MIRROR = ".mirror"
+#: Small files in the working directory and in output folders are copied up front, which also protects them from
+#: subprocesses and native code.
+SMALL_BYTES, MOST_COPIES = 1 << 20, 100
+#: For each audit event that changes a directory entry, the positions of its paths and their directory descriptors.
+CHANGES = {
+    "os.remove": [(0, 1)],
+    "os.rmdir": [(0, 1)],
+    "os.mkdir": [(0, 2)],
+    "os.rename": [(0, 2), (1, 3)],
+    "os.symlink": [(1, 2)],
+    "os.link": [(1, 3)],
+    "shutil.rmtree": [(0, 1)],
+}
+
+
+def is_within(path: str, *folders: str) -> bool:
+    return f"{path}/".startswith(tuple(f"{folder.rstrip('/')}/" for folder in folders))
+
+
+class Mirror:
+    """The mirror of one trial, which all of its processes on a host share. Calling it handles an audit event."""
+
+    def __init__(self, outputs: str) -> None:
+        self.trial = os.path.dirname(os.path.realpath(outputs))
+        self.root, self._began = os.path.join(self.trial, MIRROR), time.time() - 1
+        caches = ("/dev", "/proc", "/sys", *map(os.environ.get, CACHE_VARIABLES))
+        self._shared = [os.path.realpath(each) for each in caches if each]
+        self._hidden = os.path.join(os.path.realpath(os.path.expanduser("~")), ".")  # such as ~/.cache and ~/.triton
+        self._temporary, self._busy = os.path.realpath(tempfile.gettempdir()), threading.local()
+        os.makedirs(self.trial, exist_ok=True)
+
+    def enter(self, command: Sequence[str]) -> list[str]:
+        """Move this process into the mirror, and return ``command`` with its absolute paths mapped."""
+        here = os.getcwd()
+        with self._locked():
+            self._own(self.root + here, copies=True)
+        os.chdir(self.root + here)
+        os.environ["PWD"] = self.root + here
+        sys.dont_write_bytecode = True
+        watch_files(self)
+        return [self._mapped(word) for word in command]
+
+    def _mapped(self, word: str) -> str:
+        """Map an argument such as "/data/out" or "--out=/data/out"."""
+        found = re.fullmatch(r"([-+\w.]+=)?(~?/[^/].*)", word, re.DOTALL)
+        if found is None or is_within(path := os.path.expanduser(found[2]), *self._shared):
+            return word
+        return (found[1] or "") + self.root + path if os.path.exists("/" + path.split("/")[1]) else word
+
+    def __call__(self, event: str, args: tuple[Any, ...]) -> None:
+        if getattr(self._busy, "is_set", False):
+            return
+        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR) and not isinstance(args[0], int):
+            self._change(entry_path(args[0]), "truncate" if args[2] & os.O_TRUNC else "write")
+        elif event in ("sqlite3.connect", "os.truncate") and isinstance(args[0], str | os.PathLike):
+            if not str(args[0]).startswith((":memory:", "file:")):
+                self._change(entry_path(args[0]), "write")
+        elif event == "os.scandir" and isinstance(args[0], str | os.PathLike | None):
+            self._scan(os.path.normpath(entry_path(args[0] or ".")))
+        for path, dir_fd in CHANGES.get(event, ()):
+            self._change(entry_path(args[path], args[dir_fd]), event)
+
+    def _change(self, path: str, how: str) -> None:
+        path = os.path.normpath(path)
+        if not is_within(path, self.root):
+            return self._check_outside(path, how)
+        with self._locked():
+            self._own(os.path.dirname(path))
+            if not self._is_borrowed(path):
+                return None
+            if os.path.isdir(path):
+                self._own(path, copies=how == "os.mkdir")
+                if how in ("os.rename", "shutil.rmtree"):
+                    self._own_tree(path, copies=how == "os.rename")
+            elif how not in ("os.remove", "os.mkdir"):
+                self._copy(path, is_empty=how == "truncate")
+        return None
+
+    def _check_outside(self, path: str, how: str) -> None:
+        path = os.path.realpath(path)
+        is_shared = is_within(path, self.trial, *self._shared) or path.startswith(self._hidden)
+        if is_shared or how == "os.mkdir" or path.endswith(".lock") or "__pycache__" in path:
+            return
+        if is_within(path, self._temporary):
+            is_generated = re.search(r"/(torchinductor_|tmp\w{8}|pymp-|torch-shm-)", path[len(self._temporary) :])
+            if is_generated or not os.path.lexists(path) or os.lstat(path).st_ctime >= self._began:
+                return
+        raise Incompatible(
+            f"The script writes to {path}, so its trials would overwrite that file. Weft gives each trial its own "
+            "copy only of relative paths and of paths in the script's arguments. Use one of those for this file."
+        )
+
+    def _scan(self, folder: str) -> None:
+        """Replace the links to subfolders before a scan, because ``os.walk`` and ``rglob`` do not follow links."""
+        if is_within(folder, self.root) and os.path.isdir(folder) and os.path.realpath(folder) == folder:
+            with self._locked():
+                for path in (os.path.join(folder, name) for name in os.listdir(folder)):
+                    original = path[len(self.root) :]
+                    is_plain = os.path.isdir(path) and not os.path.islink(original)
+                    if is_plain and self._is_borrowed(path) and not is_within(self.trial, original):
+                        self._own(path)
+
+    def _is_borrowed(self, path: str) -> bool:
+        return os.path.islink(path) and os.readlink(path) == path[len(self.root) :]
+
+    def _own(self, folder: str, copies: bool = False) -> None:
+        """Turn ``folder`` and its parents into real folders of the mirror, which hold links to the original entries."""
+        folder = folder.rstrip("/")
+        if folder != self.root:
+            self._own(os.path.dirname(folder))
+        if not (self._is_borrowed(folder) and os.path.isdir(folder)) and (
+            folder != self.root or os.path.exists(folder)
+        ):
+            return
+        original, staged = folder[len(self.root) :] or "/", os.path.join(self.trial, f"{MIRROR}-staged")
+        os.mkdir(staged)
+        try:
+            entries = list(os.scandir(original))
+        except PermissionError:  # a parent that may only be passed through
+            entries = []
+        budget = MOST_COPIES * copies
+        for entry in entries:
+            is_small = budget and entry.is_file() and entry.stat().st_size <= SMALL_BYTES
+            if is_small and not entry.name.startswith(".") and os.access(entry.path, os.R_OK):
+                shutil.copy2(entry.path, staged)
+                budget -= 1
+            else:
+                os.symlink(entry.path, os.path.join(staged, entry.name))
+        exchange(staged, folder)
+
+    def _own_tree(self, folder: str, copies: bool) -> None:
+        """Detach a folder that is about to be removed or, with ``copies``, renamed."""
+        for path in (os.path.join(folder, name) for name in os.listdir(folder) if copies):
+            if self._is_borrowed(path):
+                self._own(path) if os.path.isdir(path) else self._copy(path)
+            if os.path.isdir(path) and not os.path.islink(path):
+                self._own_tree(path, copies)
+
+    def _copy(self, path: str, is_empty: bool = False) -> None:
+        staged = os.path.join(self.trial, f"{MIRROR}-file")
+        Path(staged).write_bytes(b"") if is_empty or not os.path.isfile(path) else shutil.copy2(path, staged)
+        os.replace(staged, path)
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        self._busy.is_set = True
+        try:
+            with open(os.path.join(self.trial, f"{MIRROR}-lock"), "a") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                yield
+        finally:
+            self._busy.is_set = False
+
+
+def exchange(staged: str, link: str) -> None:
+    """Put the folder ``staged`` in the place of ``link``, atomically if possible, since other workers read it."""
+    import ctypes
+
+    here, flag = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
+    swap = getattr(ctypes.CDLL(None), "renameat2", None)
+    if swap is not None and swap(here, os.fsencode(staged), here, os.fsencode(link), flag) == 0:
+        os.unlink(staged)
+        return
+    Path(link).unlink(missing_ok=True)
+    os.rename(staged, link)
+
+
+def collect_outputs(outputs: Path) -> None:
+    """Move the files that a trial has written into ``outputs``, and remove its mirror.
+
+    Files in the working directory keep their relative paths. Other files keep their absolute paths, below ``outputs``.
+    """
+    root, here = outputs.parent / MIRROR, Path.cwd()
+    for folder, _, names in os.walk(root):
+        for path in (Path(folder, name) for name in names):
+            original = "/" / path.relative_to(root)
+            if path.is_symlink() or (original.is_file() and _stamp(original) == _stamp(path)):
+                continue
+            target = outputs / original.relative_to(here if original.is_relative_to(here) else "/")
+            target.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(target)
+    for path in outputs.parent.glob(f"{MIRROR}*"):
+        shutil.rmtree(path, ignore_errors=True) if path.is_dir() and not path.is_symlink() else path.unlink()
+
+
+def _stamp(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_size, status.st_mtime_ns

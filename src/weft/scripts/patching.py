@@ -1,0 +1,126 @@
+"""Helpers for wrapping functions of the libraries that a script uses, without importing those libraries early."""
+
+from __future__ import annotations
+
+import functools
+import importlib.abc
+import importlib.util
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+CACHE_VARIABLES = (
+    *("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME"),
+    *("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "MPLCONFIGDIR", "NUMBA_CACHE_DIR"),
+)
+#: Functions that open a file in native code: module, function, and the position and keyword of the path.
+NATIVE_WRITERS = (
+    ("torch", "save", 1, "f"),
+    ("torch", "jit.save", 1, "f"),
+    ("torch", "jit.ScriptModule.save", 1, "f"),
+    ("torch", "jit.RecursiveScriptModule.save", 1, "f"),
+    ("safetensors", "serialize_file", 1, "filename"),
+    ("pyarrow.parquet", "ParquetWriter.__init__", 1, "where"),
+    ("cv2", "imwrite", 0, "filename"),
+)
+
+
+class Patches:
+    """A set of wrapped functions, which ``undo`` restores."""
+
+    def __init__(self) -> None:
+        self._originals: list[tuple[Any, str, Any, Any]] = []
+        self.is_active = True
+
+    def around(self, owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
+        """Make calls of the function at ``path`` in ``owner`` go to ``wrapper(original, *args, **kwargs)``."""
+        *parents, name = path.split(".")
+        owner = functools.reduce(getattr, parents, owner)
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs) if self.is_active else original(*args, **kwargs)
+
+        self._originals.append((owner, name, original, patched))
+        setattr(owner, name, patched)
+
+    def before(self, owner: Any, path: str, call: Callable[..., None]) -> None:
+        """Call ``call`` with the arguments of each call of the function, before the function runs."""
+
+        def wrapper(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            call(*args, **kwargs)
+            return original(*args, **kwargs)
+
+        self.around(owner, path, wrapper)
+
+    def undo(self) -> None:
+        self.is_active = False  # for the references that other code has taken meanwhile
+        while self._originals:
+            owner, name, original, patched = self._originals.pop()
+            if getattr(owner, name) is patched:
+                setattr(owner, name, original)
+
+
+class ImportWatch(importlib.abc.MetaPathFinder):
+    """A finder that runs callbacks right after a module has been imported."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[str, list[Callable[[ModuleType], None]]] = {}
+        self._searching = set[str]()
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self.waiting or name in self._searching:
+            return None
+        self._searching.add(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and spec.loader is not None:
+            Patches().around(spec.loader, "exec_module", self._execute)
+        return spec
+
+    def _execute(self, execute: Callable[[ModuleType], None], module: ModuleType) -> None:
+        execute(module)
+        for call in self.waiting.pop(module.__name__, ()):
+            call(module)
+
+
+@functools.cache
+def _import_watch() -> ImportWatch:
+    sys.meta_path.insert(0, watch := ImportWatch())
+    return watch
+
+
+def when_imported(name: str, call: Callable[[ModuleType], None]) -> None:
+    """Pass the module ``name`` to ``call`` once the script has imported it, which may be now or never."""
+    if (module := sys.modules.get(name)) is not None:
+        call(module)
+    else:
+        _import_watch().waiting.setdefault(name, []).append(call)
+
+
+def watch_files(hook: Callable[[str, tuple[Any, ...]], None]) -> None:
+    """Install an audit hook that also receives an "open" event from each of the ``NATIVE_WRITERS``."""
+
+    def patch(function: str, position: int, keyword: str, module: ModuleType) -> None:
+        def announce(*args: Any, **kwargs: Any) -> None:
+            if isinstance(path := args[position] if len(args) > position else kwargs.get(keyword), str | os.PathLike):
+                hook("open", (path, "w", os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
+
+        if hasattr(module, function.partition(".")[0]):
+            Patches().before(module, function, announce)
+
+    for name, *place in NATIVE_WRITERS:
+        when_imported(name, functools.partial(patch, *place))
+    sys.addaudithook(hook)
+
+
+def entry_path(file: Any, dir_fd: int | None = None) -> str:
+    """Return the absolute path of a file in an audit event, without resolving symbolic links."""
+    folder = os.getcwd() if dir_fd is None or dir_fd < 0 else os.readlink(f"/proc/self/fd/{dir_fd}")
+    return os.path.join(folder, os.fsdecode(file))

@@ -1,0 +1,145 @@
+"""The state of one process of a script, and the hooks that report its errors and its exit."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import re
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Protocol
+
+from weft.errors import DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
+from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
+from weft.scripts.patching import Patches
+from weft.scripts.spec import Request, ScriptSpec, say
+from weft.utils.tracebacks import is_own
+
+if TYPE_CHECKING:
+    from weft.clusters.fork_server import ForkedProcessHandle
+
+#: Errors of torch.distributed that are only the effect of another rank's failure.
+SECONDARY = {
+    PeerLost: r"gloo.*(Connection (closed|reset) by peer|Read error|Broken pipe)|ncclRemoteError",
+    DeadlineExceeded: r"gloo.*Timed out waiting|wait timeout after|Timed out after \d+ seconds waiting for clients",
+}
+
+
+class Run(Protocol):
+    def finish(self, error: BaseException | None = None) -> None: ...
+
+
+class Process:
+    """One process of a script.
+
+    Attributes:
+        seat: The connection to `weft launch`, or None if something else started this process.
+        spec: The settings that `weft launch` has passed.
+        run: The script's run, once it has one.
+        asked: The settings that the script has passed to ``weft.attach``.
+        patches: The wrappers through which Weft observes an unmodified script. ``weft.attach`` removes them.
+        on_log: Receives the metrics that the script logs or prints, once it has a run.
+    """
+
+    def __init__(self) -> None:
+        self.seat: ForkedProcessHandle | None = None
+        self.spec: ScriptSpec | None = None
+        self.run: Run | None = None
+        self.patches = Patches()
+        self.on_log: Callable[[dict[str, float]], None] = lambda values: None
+        self.is_attaching = self.is_intercepted = False
+        self.asked, self.world, self.pid = Request(), 1, os.getpid()
+        self._replaced: dict[str, str | None] = {}
+        self._sending = threading.RLock()
+        self._print_error, sys.excepthook = sys.excepthook, self.on_error
+
+    @property
+    def is_main_thread(self) -> bool:
+        """False in other threads, and in forked processes such as a DataLoader's workers."""
+        return threading.current_thread() is threading.main_thread() and os.getpid() == self.pid
+
+    def set_variables(self, variables: dict[str, str]) -> None:
+        self._replaced = {name: os.environ.get(name) for name in variables}
+        os.environ.update(variables)
+
+    def restore_variables(self) -> None:
+        """Undo ``set_variables``, so that an attached script's libraries do not distribute it a second time."""
+        for name, value in self._replaced.items():
+            os.environ.pop(name, None) if value is None else os.environ.update({name: value})
+        self._replaced = {}
+
+    def log(self, values: dict[str, float]) -> None:
+        if os.getpid() == self.pid:
+            self.on_log(values)
+
+    def send(self, message: dict[str, Any]) -> None:
+        """Send a message to `weft launch`, if that has started this process."""
+        if self.seat is not None:
+            with self._sending:
+                self.seat.send(message)
+
+    def end_first(self) -> None:
+        """Register the exit hook again, so that it runs before the ``atexit`` hooks of libraries imported so far."""
+        atexit.unregister(self.on_exit)
+        atexit.register(self.on_exit)
+
+    def on_error(self, kind: type[BaseException], error: BaseException, stack: TracebackType | None) -> None:
+        """Report an uncaught exception and end the run. This is installed as ``sys.excepthook``.
+
+        Weft's own errors are shown without a traceback, and `weft launch` prints them once for all workers.
+        """
+        while self.seat is not None and stack is not None and is_launcher_frame(stack):
+            error = error.with_traceback(stack := stack.tb_next)
+        if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
+            self._print_error(kind, error, stack)
+            return
+        if self.is_attaching and self.world > 1 and (hint := hint_for(error)):
+            error.add_note(f"weft: {hint}")
+        wire = to_wire(error, "".join(traceback.format_exception(error)))
+        if isinstance(error, WeftError):
+            if isinstance(error, Mismatch) and error.ranks and self.is_attaching:  # a link gives no advice for scripts
+                wire["message"] = f"{wire['message'].removesuffix('.')}. {DECIDE_TOGETHER}"
+            if line := line_of_script(traceback.extract_tb(stack)):
+                wire["message"] = f"{line}: {wire['message']}"
+            if self.seat is None:
+                say(f"error: {wire['message']}")
+        elif self.seat is None:
+            self._print_error(kind, error, stack)
+        elif secondary := self._as_secondary(error):
+            wire |= secondary
+        elif not isinstance(error, KeyboardInterrupt):
+            self._print_error(kind, error, stack)
+        self.send({"error": wire})
+        if self.run is not None:
+            self.run.finish(error)
+
+    def _as_secondary(self, error: BaseException) -> dict[str, Any]:
+        """Translate an error of the script's own process group, so that the launcher looks for its cause elsewhere."""
+        if self.seat is None or self.spec is None:
+            return {}
+        others = [rank for rank in range(self.spec.workers) if rank != self.seat.spec.member]
+        kinds = (kind for kind, sign in SECONDARY.items() if re.search(sign, str(error)))
+        kind = next(kinds, None) if isinstance(error, RuntimeError) and others else None
+        return {"kind": kind.__name__, "ranks": others} if kind else {}
+
+    def on_exit(self) -> None:
+        if self.run is None or os.getpid() != self.pid:
+            return
+        # the other workers report the error, and this one keeps the script's exit status
+        with contextlib.suppress(WeftError):
+            self.run.finish(None if self.is_attaching else getattr(sys, "last_value", None))
+
+
+def is_launcher_frame(stack: TracebackType) -> bool:
+    file = stack.tb_frame.f_code.co_filename
+    return stack.tb_next is not None and (is_own(file) or file == "<frozen runpy>")
+
+
+@functools.cache
+def this_process() -> Process:
+    return Process()

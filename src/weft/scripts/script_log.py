@@ -1,0 +1,156 @@
+"""Writes the run folder of a script from its workers' messages.
+
+This runs in `weft launch`. Under another launcher it runs in worker 0, and receives only that worker's messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.config import PLAN, RESULT, Config, RunFolder
+from weft.driver.supervision.bottleneck import Setting, diagnose
+from weft.driver.supervision.results import RunResult, Totals
+from weft.driver.supervision.run_log import RunLog
+from weft.errors import Interrupted, RunFolderError
+from weft.events import Event, EventLog, read_events
+from weft.machine.resource_limits import usable_cores
+from weft.plan import Plan
+from weft.report.exporters import Observer, exported
+from weft.report.summary import number
+from weft.scripts.request import SUPPORTED_OPTIONS
+
+
+class Begin(msgspec.Struct, frozen=True, kw_only=True):
+    """Worker 0's message that training is about to begin.
+
+    Attributes:
+        folder: The run folder, which the script may have chosen.
+        trackers: The trackers' environment variables, which the script may have set.
+        start: Where the script begins: "over" at step 0, at a "checkpoint" that it will name, or "unknown".
+    """
+
+    folder: str
+    config: Config
+    plan: Plan
+    trackers: dict[str, str]
+    start: str
+
+
+class ScriptLog(RunLog):
+    """The log of a script's run. Events are held back until the script begins to train.
+
+    Attributes:
+        begin: The latest ``Begin`` message, if any.
+        logged: The latest value of each metric.
+        result: The result, after ``close`` without an error.
+    """
+
+    def __init__(self, folder: RunFolder, observer: Observer) -> None:
+        super().__init__(folder, observer, Totals(0))
+        self.begin: Begin | None = None
+        self.logged: dict[str, float] = {}
+        self.result: RunResult | None = None
+        self._main, self._exporters = observer, contextlib.ExitStack()
+        self._early: list[Event] | None = []
+        self._offset, self._has_failed, self._started_s = 0, False, time.monotonic()
+
+    def on_message(self, message: dict[str, Any]) -> None:
+        if "begin" in message:
+            self._begin(msgspec.convert(message["begin"], Begin, strict=False))
+        elif "event" in message:
+            self.on_event(msgspec.convert(message["event"], Event))
+
+    def hold_back(self) -> None:
+        """Hold back events until the next ``Begin``, because the script is restarted."""
+        self._early = []
+
+    def _begin(self, begin: Begin) -> None:
+        if self.begin is None or begin.folder != self.begin.folder:
+            self._open(begin)
+        folder, is_again = self.folder, RunFolder.holds_run(self.folder.path)
+        early, self._early, self.begin, folder.began = self._early or [], None, begin, True
+        (folder.path / RESULT).unlink(missing_ok=True)
+        folder.write_config(begin.config)
+        folder.write(PLAN, begin.plan)
+        self.observer.on_plan(begin.plan)
+        # Weft cannot tell where an unmodified script resumes, so its steps continue the count.
+        ticks = (e.step for e in read_events(folder.events) if e.kind == "ticks")
+        self._offset = self.totals.step = max(ticks, default=0) if begin.start == "unknown" else 0
+        self.tell("plan", text=f"{begin.plan.task} x {begin.plan.pattern}")
+        if is_again and begin.start != "checkpoint":
+            reason = "the script had saved nothing" if begin.start == "over" else "the script was started again"
+            self.tell("restarted", attempt=1, from_step=self._offset, lost_steps=0, reason=reason)
+        for event in early:
+            self.on_event(msgspec.structs.replace(event, time=time.time()))
+
+    def _open(self, begin: Begin) -> None:
+        self._exporters.close()
+        if Path(begin.folder) != self.folder.path:
+            self.__exit__()
+            self.folder = RunFolder(Path(begin.folder))
+            self._events, self._outputs = EventLog(self.folder.events), {}
+            self.folder.logs.mkdir(exist_ok=True)
+        os.environ.update(begin.trackers)
+        self.observer = self._exporters.enter_context(exported(begin.config, self.folder, self._main))
+
+    def on_event(self, event: Event) -> None:
+        if self._early is not None:
+            self._early.append(event)
+            return
+        if self._offset and event.role == "worker" and event.kind != "failed":
+            steps = {name: event.values[name] + self._offset for name in ("first", "last") if event.kind == "ticks"}
+            event = msgspec.structs.replace(event, step=event.step + self._offset, values=event.values | steps)
+        if event.kind in ("failed", "plan"):
+            self._has_failed = event.kind == "failed"
+        if event.kind == "log":
+            self.logged |= {name: number(value) for name, value in event.values.items()}
+        super().on_event(event)
+
+    def close(self, error: BaseException | None) -> None:
+        """Record how the run has ended."""
+        with self, self._exporters:
+            if self.begin is None:
+                return
+            self._early = None
+            if error is None:
+                self.result = self._result(self.begin)
+                with contextlib.suppress(RunFolderError):  # the log has warned of the disk
+                    self.folder.write(RESULT, self.result.as_json())
+                self.tell("finished", seconds=self.result.seconds, metrics=self.logged)
+            elif isinstance(error, KeyboardInterrupt | Interrupted):
+                self.tell("stopped", reason="asked to")
+            elif not self._has_failed:
+                values = {"cause": f"{type(error).__name__}: {error}", "traceback": ""}
+                self.on_event(Event(kind="failed", member=0, step=self.totals.step, values=values))
+
+    def _result(self, begin: Begin) -> RunResult:
+        config, totals, bottleneck = begin.config, self.totals, ""
+        if len(totals.spent) == config.workers and (transport := begin.plan.choices["link"]):
+            setting = Setting(
+                transport=transport,
+                cores=max(1, int(usable_cores())),
+                threads=config.threads,
+                pattern=config.pattern,
+                patterns=SUPPORTED_OPTIONS,
+                is_script=True,
+            )
+            bottleneck = diagnose([spent for _, spent in sorted(totals.spent.items())], setting).text
+        return RunResult(
+            loss=self.logged.get("loss", math.nan),
+            train_loss=math.nan,
+            metrics={name: value for name, value in self.logged.items() if name not in RunResult.__dataclass_fields__},
+            steps=totals.step,
+            seconds=time.monotonic() - self._started_s,
+            examples_per_s=totals.speed.examples_per_s,
+            bytes_sent=totals.bytes_sent,
+            world=config.workers,
+            run_dir=str(self.folder.path),
+            bottleneck=bottleneck,
+        )

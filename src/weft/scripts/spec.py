@@ -1,0 +1,100 @@
+"""What a launcher tells the processes of a script. Importing this module loads neither torch nor NumPy."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.errors import ConfigError
+from weft.utils.safe_text import sanitize
+
+DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The requested settings of a script's run. None means unspecified."""
+
+    pattern: str | None = None
+    options: dict[str, Any] = {}
+    run_dir: str | None = None
+    track: str | None = None
+    keep: int | None = None
+    deadline_s: float | None = None
+
+    def merged(self, other: Request, where: str) -> Request:
+        """Combine these settings with ``other``, and raise ConfigError if they conflict.
+
+        ``where`` names the source of ``other`` in the error message.
+        """
+        said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
+        for name in said.keys() - {"options"}:
+            own, theirs = self._meaning(name), other._meaning(name)
+            if own not in (None, theirs):
+                raise ConfigError(
+                    f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "
+                    "of the two settings."
+                )
+        return msgspec.structs.replace(self, **said)
+
+    def _meaning(self, name: str) -> object:
+        from weft.patterns import registry
+
+        value = getattr(self, name)
+        if value is not None and name == "pattern":
+            return registry.build(value, self.options)
+        return str(Path(value).resolve()) if value is not None and name == "run_dir" else value
+
+
+class TrialSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The settings of a ``--check-equivalence`` trial. ``tape`` is the folder for the single process's recording."""
+
+    tape: str
+    steps: int
+    tolerance: float | None
+    journal: str = ""  # the folder that records how to undo the script's file changes
+
+
+class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A script and the settings that it runs with.
+
+    Attributes:
+        command: The script, or the name of a module, and its arguments.
+        threads: The compute threads of each worker, or None to divide the cores between a host's workers.
+        metrics: The values of ``--metric``.
+        environment: Extra environment variables.
+        budget: A limit on "seconds", "steps" or "examples", after which the launcher ends the script.
+        outputs: A folder that receives the script's output files in place of the working directory.
+        is_verified: Whether the script has passed the equivalence check.
+    """
+
+    command: list[str]
+    is_module: bool = False
+    request: Request = Request()
+    workers: int = 1
+    threads: int | None = None
+    insecure: bool = False
+    restarts: int = 0
+    metrics: list[str] = []
+    environment: dict[str, str] = {}
+    budget: dict[str, float] = {}
+    outputs: str = ""
+    trial: TrialSettings | None = None
+    is_verified: bool = False
+
+    # The supervisor fills in the rest.
+    folder: str = ""  # the run folder, which the launcher has created and locked
+    hosts: list[list[int]] = []  # the ranks on each host
+    is_apart: bool = False  # the workers share a machine, but communicate over a virtual network
+    restart: int = 0
+
+    @property
+    def target(self) -> str:
+        """The script in the form of a task's target, which is how agents copy it to other hosts."""
+        return f"{self.command[0] if self.is_module else Path(self.command[0]).absolute()}:"
+
+
+def say(text: str) -> None:
+    print(f"weft: {sanitize(text)}", file=sys.stderr, flush=True)

@@ -1,0 +1,210 @@
+"""Supervises the processes of a script, and restarts them if the user has asked for that."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import itertools
+import math
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
+from weft.clusters.ssh import SshSession
+from weft.config import Config, RunFolder, TaskRef
+from weft.driver.supervision.failures import FailedAttempt, log_failure
+from weft.driver.supervision.processes import SupervisedProcesses
+from weft.driver.supervision.stopping import STOP_S, Interrupts
+from weft.driver.temporary_workers import failure_of
+from weft.errors import CommError, Interrupted, MemberFailed, Mismatch, WeftError, from_wire
+from weft.events import Event
+from weft.report.exporters import Observer, Silent
+from weft.resilience.failure_policy import decide
+from weft.scripts.isolation import collect_outputs
+from weft.scripts.script_log import ScriptLog
+from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
+from weft.utils.shell_commands import as_argument
+
+FAILURE_S = 3.0  # grace period for the other workers to exit after one has failed
+RETURN_S = 60.0  # how long a restart waits for a lost host
+TAIL_BYTES = 3000
+
+
+class Audience(NamedTuple):
+    """Where a script's events and output go. ``show`` is None if the user does not see worker 0's output."""
+
+    observer: Observer = Silent()
+    show: Callable[[Printed], None] | None = None
+    streams: Streams = Streams(is_merged=True)
+
+
+@contextlib.contextmanager
+def open_session(
+    spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False, env: dict[str, str] | None = None
+) -> Iterator[AgentSession]:
+    """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
+    with SshSession(None) if hosts else AgentSession(None, env) as session:
+        session.shares_stdin = shares_stdin
+        if hosts:
+            deadline_s = spec.request.deadline_s or DEADLINE_S
+            task = TaskRef(name="script", target=spec.target)
+            session.join({}, Config(task=task, pattern="", hosts=hosts, deadline_s=min(deadline_s, RETURN_S)))
+        else:
+            session.add_own_agent(Node(0, 0, "this machine", spec.workers), "127.0.0.1", "")
+        yield session
+
+
+class ScriptAttempt(SupervisedProcesses):
+    """One start of a script's processes.
+
+    Attributes:
+        notes: The messages of the workers that are neither events nor errors, merged.
+        errors: The exception that each failed worker has reported.
+    """
+
+    def __init__(
+        self, spec: ScriptSpec, session: AgentSession, log: ScriptLog, audience: Audience, interrupts: Interrupts
+    ) -> None:
+        payload = {"script": msgspec.to_builtins(spec), "target": spec.target}
+        payload["config"] = {"task": {"target": spec.target}}
+        members = [
+            MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=audience.streams)
+            for rank in range(spec.workers)
+        ]
+        super().__init__(session, members, log, spec.request.deadline_s or DEADLINE_S)
+        self.script_log, self.audience, self.interrupts = log, audience, interrupts
+        self.notes: dict[str, Any] = {}
+        self.errors: dict[int, dict[str, Any]] = {}
+        self._decoders = defaultdict[tuple[int, int], Any](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
+        self._until_s, self._has_signaled = math.inf, False
+
+    def watch(self) -> FailedAttempt | None:
+        self.supervise([LinkSpec("tcp", len(self.members), self.failures.deadline_s)])
+        return self.failures.summary(self.failures.record.failures) if self.failures else None
+
+    def handle(self, event: object) -> None:
+        match event:
+            case Printed():
+                self.log.on_output(event.member, self._decoders[event.member, event.stream].decode(event.data))
+                if event.member == 0 and self.audience.show is not None:
+                    self.audience.show(event)
+            case Message(data={"error": error}):  # sent at once, because the script's shutdown may be slow
+                self.errors[event.member] = error
+                self._fail(Exited(event.member, 1, error=error))
+            case Message(data={"event": values}):
+                self.failures.hear(msgspec.convert(values, Event), event.member)
+                self.script_log.on_message(event.data)
+            case Message():
+                self.script_log.on_message(event.data)
+                self.notes |= event.data
+            case Exited():
+                del self.alive[event.member]
+                if event.failed and event.member not in self.errors:
+                    self._fail(event)
+
+    def _fail(self, exited: Exited) -> None:
+        if not (self.killed or self._has_signaled or "is_over" in self.notes):
+            self.failures.spares(failure_of(exited, "worker"), may_go=False, came_later=False)
+            self._until_s = min(self._until_s, time.monotonic() + FAILURE_S)
+
+    def after_poll(self) -> None:
+        if self.interrupts.count and not self._has_signaled:
+            self._has_signaled, self._until_s = True, time.monotonic() + STOP_S
+            self.session.signal(self.interrupts.signal or signal.SIGKILL)
+
+    def should_kill(self) -> bool:
+        return self.interrupts.count > 1 or "is_over" in self.notes or time.monotonic() > self._until_s
+
+
+def supervise_script(
+    spec: ScriptSpec, folder: RunFolder, session: AgentSession, audience: Audience, interrupts: Interrupts
+) -> tuple[ScriptLog, dict[str, Any]]:
+    """Run a script to its end in a locked folder. Return its log, and the workers' notes.
+
+    Raises:
+        MemberFailed: If a worker fails. A ``WeftError`` from a worker is raised again with its own type instead.
+        Interrupted: If the user stops the script.
+    """
+    folder.logs.mkdir(exist_ok=True)  # copies of a run folder often lack it
+    log, was_training, interrupts.training = ScriptLog(folder, audience.observer), interrupts.training, True
+    try:
+        notes = run_attempts(spec, folder, session, log, audience, interrupts)
+    except BaseException as error:
+        log.close(error)
+        raise
+    finally:
+        interrupts.training = was_training
+        if spec.outputs:
+            collect_outputs(Path(spec.outputs))
+    log.close(None)
+    return log, notes
+
+
+def run_attempts(
+    spec: ScriptSpec,
+    folder: RunFolder,
+    session: AgentSession,
+    log: ScriptLog,
+    audience: Audience,
+    interrupts: Interrupts,
+) -> dict[str, Any]:
+    for restart in itertools.count():
+        until_s = time.monotonic() + RETURN_S
+        while session.capacity < spec.workers and time.monotonic() < until_s and not interrupts.count:
+            session.poll(0.1)
+        for text in session.place(spec.workers)[1]:
+            log.tell("warning", text=text)
+        placed = {"folder": str(folder.path), "hosts": [list(ranks) for ranks in session.hosts], "restart": restart}
+        attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, audience, interrupts)
+        failed = attempt.watch()
+        if interrupts.count:
+            where = f"launch again with --run-dir {as_argument(log.folder.path)}"
+            raise Interrupted(
+                "Stopped." + f" To resume from the last run.save(), {where}" * ("prepared" in attempt.notes)
+            )
+        if failed is None:
+            break
+        log_failure(failed, log.folder, log)
+        history = {"restarts": spec.restarts, "restarted": restart, "stalled": ()}
+        if (decision := decide(failed.culprit, is_automatic=False, **history)).action == "end":
+            raise error_of(failed, attempt, log.folder, decision.reason)
+        say(f"Restart {restart + 1} of {spec.restarts}, after the failure of {decision.reason}")
+        log.hold_back()
+    return attempt.notes
+
+
+def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, reason: str) -> WeftError:
+    """Return the error that ends the run. ``reason`` explains why the script is not restarted, and may be empty."""
+    first, hang = failed.culprit, failed.hang
+    rank, cause, shown = first.member, first.cause, first.traceback
+    if (wire := attempt.errors.get(rank)) is not None:
+        error = from_wire(wire)
+        if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
+            return error  # one of Weft's own errors, which needs no traceback
+    elif not first.kind:
+        cause, shown = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}", tail(folder, rank)
+        if attempt.audience.show is None and not first.signal and shown.strip():
+            cause += f": {shown.strip().splitlines()[-1]}"
+    lines = [f"Worker {rank}{first.where} failed: {cause}", *[f"Not restarted: {reason}."] * bool(reason)]
+    is_seen = rank == 0 and attempt.audience.show is not None
+    return MemberFailed(
+        "\n".join(lines),
+        member=rank,
+        cause=cause,
+        traceback="" if is_seen or first.is_secondary else shown,
+        page="" if hang is None else hang.page(),
+    )
+
+
+def tail(folder: RunFolder, rank: int) -> str:
+    with contextlib.suppress(OSError), (folder.logs / f"worker-{rank}.log").open("rb") as file:
+        file.seek(max(0, file.seek(0, 2) - TAIL_BYTES))
+        return file.read().decode(errors="replace")
+    return ""

@@ -1,0 +1,101 @@
+"""The entry point of a process under `weft launch`. It sets up torchrun's environment, and runs the script."""
+
+from __future__ import annotations
+
+import builtins
+import os
+import runpy
+import sys
+import types
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+import msgspec
+
+from weft.clusters.fork_server import ForkedProcessHandle
+from weft.clusters.network_interfaces import interface_of, listen_anywhere
+from weft.machine.resource_limits import usable_cores
+from weft.scripts.equivalence.file_guard import FileGuard
+from weft.scripts.isolation import Mirror
+from weft.scripts.metrics import capture_output, parse_metric
+from weft.scripts.patching import watch_files, when_imported
+from weft.scripts.process import this_process
+from weft.scripts.spec import ScriptSpec
+
+
+def main(seat: ForkedProcessHandle) -> None:
+    rank, spec = seat.spec.member, msgspec.convert(seat.spec.payload["script"], ScriptSpec)
+    process = this_process()
+    process.seat, process.spec = seat, spec
+    store, link = seat.rendezvous()
+    is_allowed = spec.insecure or len(spec.hosts) == 1  # torch's store and process groups are not encrypted
+    listener = None
+    if rank == 0:
+        listener = listen_anywhere(link.host if is_allowed else "127.0.0.1")
+        store.set("master", "{} {}".format(*listener.getsockname()))
+    address, port = store.get("master").decode().split()
+    os.environ.update(spec.environment | thread_variables(spec, rank))
+    variables = torchrun_variables(spec, rank, address, port)
+    if "GLOO_SOCKET_IFNAME" not in os.environ or spec.is_apart:
+        variables["GLOO_SOCKET_IFNAME"] = interface_of(link.host) or "lo"
+    process.set_variables(variables)
+
+    def on_torch(torch: types.ModuleType) -> None:
+        from weft.scripts.ddp.interception import intercept, prepare_process_groups
+
+        prepare_process_groups(listener, spec.request.deadline_s, is_allowed)
+        intercept(process)
+
+    when_imported("torch", on_torch)
+    if rank == 0:
+        capture_output([parse_metric(text) for text in spec.metrics], process.log)
+    if spec.trial is not None:
+        watch_files(FileGuard(Path(spec.trial.journal)))
+    command = Mirror(spec.outputs).enter(spec.command) if spec.outputs else spec.command
+    target = seat.spec.payload["config"]["task"]["target"]
+    run_as_main(command, spec.is_module, copy=target.removesuffix(":") if target != seat.spec.payload["target"] else "")
+
+
+def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> dict[str, str]:
+    host, here = next((number, ranks) for number, ranks in enumerate(spec.hosts) if rank in ranks)
+    values = {
+        **dict.fromkeys(("RANK", "ROLE_RANK"), rank),
+        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), spec.workers),
+        "LOCAL_RANK": here.index(rank),
+        "LOCAL_WORLD_SIZE": len(here),
+        "GROUP_RANK": host,
+        "GROUP_WORLD_SIZE": len(spec.hosts),
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": address,
+        "MASTER_PORT": port,
+        "TORCHELASTIC_RUN_ID": Path(spec.folder).name,
+        "TORCHELASTIC_RESTART_COUNT": spec.restart,
+        "TORCHELASTIC_MAX_RESTARTS": spec.restarts,
+        "TORCHELASTIC_USE_AGENT_STORE": False,
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
+    }
+    return {name: str(value) for name, value in values.items()}
+
+
+def thread_variables(spec: ScriptSpec, rank: int) -> dict[str, str]:
+    if spec.threads:
+        return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(spec.threads))
+    share = max(1, int(usable_cores()) // next(len(ranks) for ranks in spec.hosts if rank in ranks))
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(share))}
+
+
+def run_as_main(command: list[str], is_module: bool, copy: str = "") -> None:
+    """Run a script as `python` would. ``copy`` is the file to read, if this host lacks the launcher's version."""
+    main = types.ModuleType("__main__")
+    vars(main).update(__builtins__=builtins, __annotations__={})
+    sys.modules["__weft_main__"], sys.modules["__main__"] = sys.modules["__main__"], main
+    sys.argv, sys.orig_argv = list(command), [sys.executable, "-u", *["-m"] * is_module, *command]
+    sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.abspath(command[0]))
+    if is_module:
+        runpy._run_module_as_main(command[0])  # type: ignore[attr-defined]
+        return
+    if os.path.islink(command[0]) and os.path.realpath(sys.path[0]) == sys.path[0]:
+        sys.path.insert(1, os.path.dirname(os.path.realpath(command[0])))
+    file = copy or os.path.abspath(command[0])
+    vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
+    exec(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True), vars(main))
