@@ -2,7 +2,7 @@
 
 Event kinds and their ``values``:
 
-plan         text. The full plan is in plan.json.
+plan         text, and is_attached for a script. The full plan is in plan.json.
 collective   The all-reduce algorithm by message size, for each group ("collective", "collective of island").
 started      pid.
 ticks        The steps since the previous tick: first, last, loss (the global batch's mean, one entry per step),
@@ -41,7 +41,7 @@ participation  At an evaluation: updates (the number of each site's updates that
 mixed        From each peer, when all peers average their models: at (the step), digest (of the average), taken (each
              contributor's number, exchanges and total weight since the previous average).
 agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).
-log          The values that a script passed to run.log, by name.
+log          The values that a script has logged, by name.
 tracker      text. It is displayed but not stored.
 saved        path, seconds, bytes. background is set if the launcher wrote it from a snapshot.
 resumed      path, step, and the pattern and world that saved the checkpoint.

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from tests.support.comparisons import evaluation, row, trial
 
-from weft.comparison.advice import advise
+from weft.comparison.advice import advise, against_baseline
 from weft.comparison.entries import parse_entries, parse_entry
 from weft.comparison.forecast import examples_needed
 from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings, parse_target
@@ -147,10 +147,12 @@ def test_a_budget_in_seconds_becomes_steps_by_runs_that_grow() -> None:
 
     def run(steps: int) -> Trial:
         asked.append(steps)
-        return trial(evaluation(steps / 100))  # 100 steps and 1000 examples a second
+        return trial(evaluation(steps / 64))  # 64 steps a second
 
-    assert steps_within(30.0, 10, run) == 300
-    assert asked == [10, 40, 160]
+    for period, runs in ((1, [3, 128]), (200, [3, 201]), (10_000, [3, 512])):
+        asked.clear()
+        assert steps_within(40.0, period, run) == 40 * 64
+        assert asked == runs
     assert steps_of(1000, 64) == 16
 
 
@@ -220,3 +222,25 @@ def test_patterns_that_missed_the_goal_are_predicted_only_if_exact(curves: dict,
     rows = [row(entry, losses(*curve)) for entry, curve in curves.items()]
     goal = Goal(metric="loss", direction="min", value=1, asked=True)
     assert examples_needed(rows, ["exact", "other exact"], goal) == expected
+
+
+@pytest.mark.parametrize(
+    ("alone_s", "said", "leader"),
+    [
+        (30, "The speedup over one process is 3x.", "quick"),
+        (11, "That gain is within the noise", "one process"),
+        (5, "Use one process: it reaches accuracy 0.8 in 5 s, and the fastest pattern, quick, in 10 s.", "one process"),
+    ],
+)
+def test_distributing_is_recommended_only_if_it_pays(alone_s, said, leader):
+    rows = [row("quick", trial(evaluation(10, accuracy=0.9)))]
+    baseline = row("one process", trial(evaluation(alone_s, accuracy=0.9)))
+    found = against_baseline(advise(rows, GOAL), rows, baseline, GOAL)
+    assert said in found.text
+    assert (found.leaders, found.winner) == ([leader], "quick")
+
+
+def test_a_metric_that_is_measured_once_gets_a_goal_that_close_results_reach():
+    rows = [row(str(loss), trial(evaluation(1, loss=loss))) for loss in (1.0, 1.01, 1.1)]
+    goal = derive_goal(rows, {"loss": "min"})
+    assert [math.isfinite(each.seconds_to(goal).middle) for each in rows] == [True, True, False]

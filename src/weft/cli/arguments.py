@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -70,6 +71,9 @@ Metrics = Annotated[
         show_default=False,
     ),
 ]
+ScriptArguments = Annotated[
+    list[str] | None, typer.Argument(metavar="[-- ARGS...]", help="The arguments of a script.", show_default=False)
+]
 RunDir = Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")]
 Cluster = Annotated[
     str,
@@ -97,6 +101,11 @@ def data_option(data: str) -> str:
     path = os.path.abspath(data)  # the run may be resumed from another directory
     check_files_exist(path)
     return f"data={path}"
+
+
+def script_arguments(given: list[str] | None) -> list[str] | None:
+    """Return the arguments for a script, or None if there are none and no ``--`` shows that a script is meant."""
+    return given or ([] if sys.argv[-1] == "--" else None)
 
 
 def with_default_steps(args: list[str], place: int) -> str:

@@ -11,11 +11,14 @@ from weft.cli.arguments import (
     Compress,
     Data,
     Json,
+    Metrics,
     PatternOption,
     PatternSettings,
+    ScriptArguments,
     TaskArgument,
     TaskSettings,
     data_option,
+    script_arguments,
 )
 from weft.cli.console import PipedConsole, print_json
 from weft.config import CHAOS_SETTINGS, COMPARISON_SETTINGS
@@ -24,8 +27,10 @@ from weft.settings.run_settings import takes_settings
 
 @takes_settings((*COMPARISON_SETTINGS, "hosts", "insecure"), unset={"workers": "2"})
 def compare(
-    task: TaskArgument,
+    task: Annotated[str, typer.Argument(help="A task, as for `weft run`, or a script, as for `weft launch`.")],
     t: TaskSettings,
+    metric: Metrics,
+    args: ScriptArguments = None,
     patterns: Annotated[
         str,
         typer.Option(
@@ -83,6 +88,7 @@ def compare(
             )
         ),
     ] = True,
+    baseline: Annotated[bool, typer.Option(help="Also train in one process, and show the speedups over it.")] = True,
     *,
     run_dir: Annotated[
         Path | None,
@@ -91,7 +97,7 @@ def compare(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Train a task with several patterns and recommend one."""
+    """Train a task or a script with several patterns and recommend one."""
     from weft.comparison.api import compare as race
     from weft.comparison.folder import PAGE
     from weft.comparison.table import Live, render
@@ -106,7 +112,10 @@ def compare(
             task,
             patterns,
             task_options=parse_assignments(t, "task"),
+            args=script_arguments(args),
+            metric=metric,
             target=target,
+            baseline=baseline,
             seconds=seconds,
             examples=examples,
             network=network,
@@ -120,6 +129,17 @@ def compare(
         )
     console.print(render(found))
     console.print(f"page  {Path(found.folder, PAGE).absolute()}", markup=False, highlight=False, soft_wrap=True)
+    if command := found.advice.command:
+        where = " Replace --workers with --hosts to use your own machines." * (
+            "--workers 1" not in command and bool(network)
+        )
+        console.print(
+            f"\nTo train, run this command.{where}\n{command}",
+            markup=False,
+            highlight=False,
+            emoji=False,
+            soft_wrap=True,
+        )
     if json_:
         print_json(found.as_json())
 
@@ -144,9 +164,11 @@ def tune(
             show_default=False,
         ),
     ],
+    metric: Metrics,
     task: Annotated[
-        str | None, typer.Argument(help="The task, as for `weft run`. [default: the task of --study]")
+        str | None, typer.Argument(help="A task, as for `weft run`, or a script. [default: that of --study]")
     ] = None,
+    args: ScriptArguments = None,
     trials: Annotated[
         int | None, typer.Option(help="Total number of trials in the study, across all machines. [default: 20]")
     ] = None,
@@ -192,7 +214,7 @@ def tune(
 ) -> None:
     """Search for the best hyperparameters.
 
-    Searches the settings of a task, its pattern and its codec, on one machine or many.
+    Searches the settings of a task or a script, its pattern and its codec, on one machine or many.
     """
     from weft.driver import Interrupts
     from weft.settings.options import parse_assignments
@@ -207,6 +229,8 @@ def tune(
         found = search(
             task,
             split_assignments(space),
+            args=script_arguments(args),
+            metric=metric,
             trials=trials,
             goal=goal or (),
             halving=halving,

@@ -524,7 +524,7 @@ class ForkServer:
             while not capture.ended and self._on_output(child, capture):
                 pass
             self._send_output(child, capture.end())
-        for source in (child.pipe, *(capture.fd for capture in child.captures)):
+        for source in (child.pipe.fileno(), *(capture.fd for capture in child.captures)):
             if source in self.selector.get_map():
                 self.selector.unregister(source)
         child.close()

@@ -10,12 +10,13 @@ import msgspec
 
 from weft.comparison.goal import is_meaningless
 from weft.comparison.results import Advice, Row, Spread
-from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
+from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 from weft.report.measurement import Goal
 
 MIN_NOISE = 0.05  # as a fraction of the time to the goal
 SINGLE_RUN_NOISE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
 MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
+NO_QUALITY = "Model quality was not compared, because the script reports no metric. Add --metric to compare it."
 
 
 class Contender(NamedTuple):
@@ -28,7 +29,7 @@ class Contender(NamedTuple):
         """The run-to-run variation of the time to the goal, as a fraction of that time."""
         if len(self.row.trials) < 2:
             return SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S)
-        return max(MIN_NOISE, (self.seconds.high - self.seconds.low) / self.seconds.middle)
+        return max(MIN_NOISE, (self.seconds.high - self.seconds.low) / max(self.seconds.middle, 1e-9))
 
 
 def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
@@ -61,6 +62,53 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
 
 
+def advise_by_throughput(rows: Sequence[Row]) -> Advice:
+    """Recommend the pattern with the highest throughput, for a script that reports no metric."""
+    if not (measured := sorted((row for row in rows if row.trials), key=lambda row: -throughput(row))):
+        return advise(rows, None)
+    first, *others = measured
+    text = f"{first.entry} has the highest throughput, {format_count(throughput(first))} examples/s"
+    if others:
+        text += f", and {others[0].entry} is next with {format_count(throughput(others[0]))}"
+    is_close = bool(others) and throughput(first) < (1 + SINGLE_RUN_NOISE) * throughput(others[0])
+    runner_up = others[0].entry if others else ""
+    return Advice(winner=first.entry, text=f"{text}. {NO_QUALITY}", runner_up=runner_up, is_close=is_close)
+
+
+def throughput(row: Row) -> float:
+    return row.spread("examples_per_s").middle
+
+
+def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, goal: Goal | None) -> Advice:
+    """Add the winner's speedup to ``advice``, or recommend one process if distributing does not pay."""
+    winner = next((row for row in rows if row.entry == advice.winner), None)
+    if baseline is None or not baseline.trials or (goal is not None and is_meaningless(rows, goal)):
+        return advice
+    if goal is None:
+        if winner is None:
+            return advice
+        speedup, noise = throughput(winner) / max(throughput(baseline), 1e-9), SINGLE_RUN_NOISE
+        own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
+        facts, caveat = f"it {own}, and the fastest pattern, {winner.entry}, {other}", f" {NO_QUALITY}"
+    else:
+        alone, caveat = Contender(baseline, baseline.seconds_to(goal), 0.0), ""
+        if not math.isfinite(alone.seconds.high):
+            more = " One process does not reach that goal within the budget." * bool(winner)
+            return msgspec.structs.replace(advice, text=advice.text + more)
+        speedup, noise = 0.0, alone.noise
+        facts = f"it reaches {goal} in {format_seconds(alone.seconds.middle)}, and "
+        if winner is None:
+            facts += "no pattern reaches that goal within the budget"
+        else:
+            best = Contender(winner, winner.seconds_to(goal), 0.0)
+            speedup, noise = alone.seconds.middle / max(best.seconds.middle, 1e-9), max(noise, best.noise)
+            facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
+    if speedup > 1 + noise:
+        return msgspec.structs.replace(advice, text=f"{advice.text} The speedup over one process is {speedup:.3g}x.")
+    why = "That gain is within the noise" if speedup > 1 else "Distributing does not pay here"
+    return msgspec.structs.replace(advice, text=f"Use one process: {facts}. {why}.{caveat}", use_one_process=True)
+
+
 def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
     """Recommend the fastest pattern, or report a tie if its lead over the runner-up is within the noise.
 
@@ -74,7 +122,7 @@ def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> 
             alone = ", and no other pattern reached that goal before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
     second = others[0]
-    speedup = second.seconds.middle / first.seconds.middle
+    speedup = second.seconds.middle / max(first.seconds.middle, 1e-9)
     runner_up_time = format_seconds(second.seconds.middle)
     if speedup - 1 <= max(first.noise, second.noise):
         why = (

@@ -10,19 +10,22 @@ from typing import TYPE_CHECKING, Any
 from weft.clusters.host_list import parse_hosts
 from weft.clusters.virtual_hosts import why_not
 from weft.comparison.checks import MBIT, add_own_measurements, check_predictions
-from weft.comparison.entries import ALL, parse_entries
+from weft.comparison.entries import ALL, BASELINE, Entry, parse_entries
 from weft.comparison.folder import make_folder, open_folder, save
 from weft.comparison.goal import parse_target
 from weft.comparison.local import OnHosts
 from weft.comparison.results import Comparison
+from weft.comparison.script_trials import BUDGETS, DEFAULT_PATTERNS, ScriptTrials
 from weft.comparison.shaped_network import ShapedNetwork, trial_environment
-from weft.comparison.trials import Request, Trials, Watcher
+from weft.comparison.task_trials import TaskTrials
+from weft.comparison.trials import Request, Watcher
 from weft.config import COMPARISON_SETTINGS
 from weft.driver import Interrupts
 from weft.driver.task_digest import code_of
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Incompatible, Interrupted
 from weft.machine.resource_limits import usable_cores
+from weft.scripts.trials import is_script, reject_task_settings
 from weft.settings.run_settings import DEFAULTS
 
 if TYPE_CHECKING:
@@ -37,6 +40,8 @@ def compare(
     patterns: str | Sequence[str] = ALL,
     *,
     task_options: Mapping[str, Any] | None = None,
+    args: Sequence[str] | None = None,
+    metric: str | Sequence[str] = (),
     workers: int | None = None,
     target: str | None = None,
     seconds: float | None = None,
@@ -56,19 +61,22 @@ def compare(
     rounds: int = 0,
     max_slowdown: float | None = None,
     checks: bool = True,
+    baseline: bool = True,
     run_dir: str | Path | None = None,
     watcher: Watcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Comparison:
-    """Train a task under several patterns and recommend the one that reaches the goal first.
+    """Train a task or a script under several patterns and recommend the one that reaches the goal first.
 
     This is the Python equivalent of `weft compare`. All patterns use the same seed, initial parameters and budget. Set
     the budget with one of ``seconds``, ``examples``, ``steps`` and ``epochs``. It defaults to the task's own length.
     Arguments that are not listed here have the same meaning as in ``weft.run``.
 
     Args:
-        task: A ``Task``, or the name of one.
+        task: A ``Task``, the name of one, or the path of a script.
         patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10".
+        args: The arguments of a script.
+        metric: A script's metrics, in the syntax of ``--metric``. The first is compared.
         target: The goal, such as "accuracy=0.95" or "rmse:min=0.2". Defaults to a value just short of the best that any
             pattern reaches.
         seconds: The approximate training time of each run.
@@ -79,6 +87,7 @@ def compare(
         max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
         checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
             if this machine cannot create network namespaces.
+        baseline: Whether to also train in a single process, and report each pattern's speedup over that.
         run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
         watcher: Receives progress callbacks.
         interrupts: The signal handler to use instead of a new one.
@@ -120,7 +129,13 @@ def compare(
     if workers < 1:
         raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
-    entries = parse_entries(patterns, workers)
+    metrics, is_default = [metric] if isinstance(metric, str) else list(metric), patterns in (ALL, [ALL], (ALL,))
+    if of_script := is_script(task, args):
+        reject_task_settings(settings | {"task_options": task_options}, ("threads", "deadline_s", *BUDGETS))
+        task_options = {"args": [str(word) for word in args or ()], "metrics": metrics}
+    elif metrics:
+        raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
+    entries = parse_entries(DEFAULT_PATTERNS if of_script and is_default else patterns, workers)
     if max_slowdown is not None and len(entries) == 1:
         raise ConfigError(
             "max_slowdown has no effect with a single pattern. Add more patterns, or remove max_slowdown."
@@ -128,27 +143,32 @@ def compare(
     name = task if isinstance(task, str) else type(task).__name__
     options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
     place = OnHosts(task, options, slots, insecure) if hosts else trial_environment(network, task, options, workers)
-    code = code_of(task)
+    code = code_of(task, of_script)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
-    asked = Request(name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown)
-    trials = Trials(asked, place, folder, watcher or Watcher(), interrupts)
+    entries += [Entry(BASELINE, "allreduce", {})] * (baseline and workers > 1)
+    asked = Request(
+        name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default
+    )
+    trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher or Watcher(), interrupts)
     if not hosts and workers > (cores := int(usable_cores())):
         trials.warnings.append(
             f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
             "on dedicated machines."
         )
         trials.watcher.on_warning(trials.warnings[-1])
-    with interrupts, place:
+    with interrupts, trials.opened() if isinstance(trials, ScriptTrials) else place:
         trials.make_plans()
         make_folder(folder)
         save(trials.result(), folder)
         try:
             trials.run()
-            found = add_own_measurements(trials.result(), trials, network)
-            if checks and found.predictions and network is None and not hosts and workers > 1 and not why_not():
-                with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
-                    found = check_predictions(found, trials, slower)
+            found = trials.result()
+            if isinstance(trials, TaskTrials):
+                found = add_own_measurements(found, trials, network)
+                if checks and found.predictions and network is None and not hosts and workers > 1 and not why_not():
+                    with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
+                        found = check_predictions(found, trials, slower)
         except Interrupted as error:
             raise Interrupted(
                 f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Mapping
 
 import msgspec
@@ -12,15 +13,16 @@ from weft.comparison.forecast import Forecast, forecasts
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Comparison
 from weft.comparison.shaped_network import parse_rate
-from weft.comparison.trials import Trials
+from weft.comparison.task_trials import TaskTrials
 from weft.errors import Interrupted, WeftError
 
 MBIT = 100  # a much faster emulated link would be limited by this machine's CPUs
 MIN_CHECK_S, MIN_SYNCS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
+MIN_TOTAL_S, TOTAL_FRACTION = 15.0, 0.1  # the time for all checks: at least these seconds, or this share of training
 
 
-def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> Comparison:
-    """Check the predictions for 100 Mbit/s with a short run of each pattern.
+def check_predictions(found: Comparison, trials: TaskTrials, place: ThisMachine) -> Comparison:
+    """Check the predictions for 100 Mbit/s with a short run of each pattern, as far as time allows.
 
     Args:
         found: The comparison whose predictions are checked.
@@ -31,8 +33,11 @@ def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> 
         A copy of ``found`` in which the checked predictions also have a time extrapolated from the short run.
     """
     assert found.goal is not None
-    measured = dict[str, float]()
+    measured, until_s = dict[str, float](), time.monotonic() + max(MIN_TOTAL_S, TOTAL_FRACTION * trials.trained_s)
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
+        step_s = forecast.seconds(found.workers, MBIT) * forecast.config.batch / forecast.examples
+        if time.monotonic() + steps_of(forecast) * step_s > until_s:
+            continue
         trials.watcher.on_check(entry)
         try:
             trial = trials.time_short_run(trials.entry(entry), steps_of(forecast), place)
@@ -44,7 +49,7 @@ def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> 
     return _add_measurements(found, MBIT, measured)
 
 
-def add_own_measurements(found: Comparison, trials: Trials, network: str | None) -> Comparison:
+def add_own_measurements(found: Comparison, trials: TaskTrials, network: str | None) -> Comparison:
     """Return a copy of ``found`` in which the predictions for the ``--network`` speed include the measured times.
 
     Only the predictions for the comparison's own worker count are updated. ``found`` is returned unchanged if the

@@ -11,6 +11,7 @@ from weft.patterns import registry
 from weft.settings.options import parse_assignments
 
 ALL = "all"
+BASELINE = "one process"
 ASSIGNMENT = re.compile(r"\s*[\w.]+=")
 MIN_MESH_WORKERS = 4  # workers
 

@@ -11,6 +11,7 @@ from weft.errors import ConfigError
 from weft.report.measurement import Direction, Goal
 
 NEAR = 0.1  # the default goal falls short of the best value by this fraction of the best pattern's progress
+NEAR_FINAL = 0.02  # or by this fraction of the value itself, if it was measured only once
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
@@ -72,6 +73,8 @@ def derive_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
         return None
     leader = max(measured, key=lambda row: goal.sign * row.best(goal).middle)
     best = leader.best(goal).middle
+    if all(len(curve) == 1 for curve in leader.curves(metric)):
+        return Goal(metric=metric, direction=direction, value=best - goal.sign * NEAR_FINAL * abs(best), asked=False)
     first = Spread.of(curve[0] for curve in leader.curves(metric)).middle
     return Goal(metric=metric, direction=direction, value=best - NEAR * (best - first), asked=False)
 
@@ -109,7 +112,7 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
         warnings.append(
             f"No pattern improved {goal.metric} after its first evaluation, so the times say nothing about learning."
         )
-    elif firsts and all(map(goal.is_reached, firsts)):
+    elif firsts and (gains or goal.asked) and all(map(goal.is_reached, firsts)):
         remedy = "Set a harder --target" if goal.asked else "Train for more steps"
         warnings.append(
             f"Every pattern reached {goal} at its first evaluation, so the times say nothing about learning. {remedy}."

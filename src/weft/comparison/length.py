@@ -7,11 +7,8 @@ from collections.abc import Callable
 
 from weft.report.measurement import Trial
 
-FIRST_STEPS, GROWTH_FACTOR = 10, 4  # steps of the first calibration run, and the growth factor of the next ones
-LONG_ENOUGH_S, CALIBRATION_FRACTION = (
-    1.0,
-    0.1,
-)  # calibration ends after a run this long, or of this fraction of the budget
+FIRST_STEPS = 3
+CALIBRATION, MAX_CALIBRATION = 0.05, 0.2  # the usual and the longest calibration run, as fractions of the budget
 TOLERANCE = 0.15  # allowed relative deviation from a budget in seconds
 
 
@@ -23,20 +20,15 @@ def misses_budget(took: float, seconds: float) -> bool:
     return abs(took - seconds) > TOLERANCE * seconds
 
 
-def corrected_steps(steps: int, took: float, seconds: float) -> int:
-    """Return the number of steps that fills a time budget, based on the duration of an earlier run.
+def steps_within(seconds: float, period: int, run: Callable[[int], Trial]) -> int:
+    """Estimate how many steps fit in ``seconds`` from short calibration runs. ``run(n)`` trains for n steps.
 
-    Args:
-        steps: The length of the earlier run. It is returned unchanged if that run was within 15% of the budget.
-        took: The duration of the earlier run, in seconds.
-        seconds: The time budget.
+    The runs include a synchronization, which happens every ``period`` steps, unless that would take too long.
     """
-    return max(1, round(steps * seconds / took)) if misses_budget(took, seconds) else steps
-
-
-def steps_within(seconds: float, batch: int, run: Callable[[int], Trial]) -> int:
-    """Estimate how many steps fit in ``seconds`` from short calibration runs. ``run(n)`` trains for n steps."""
     steps = FIRST_STEPS
-    while (trial := run(steps)).seconds < min(LONG_ENOUGH_S, CALIBRATION_FRACTION * seconds):
-        steps *= GROWTH_FACTOR
-    return max(1, round(trial.examples_per_s * seconds / batch))
+    while True:
+        rate = steps / run(steps).seconds
+        wanted = min(max(CALIBRATION * seconds * rate, period + 1), MAX_CALIBRATION * seconds * rate)
+        if wanted < 2 * steps and (steps > period or wanted <= period):
+            return max(1, round(rate * seconds))
+        steps = math.ceil(wanted)

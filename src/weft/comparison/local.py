@@ -13,6 +13,7 @@ from weft.clusters.local import Local
 from weft.config import Config
 from weft.driver import Interrupts, RunResult, make_config, start
 from weft.driver.planning.prepare import Prepared, prepare
+from weft.machine.resource_limits import usable_cores
 from weft.report.exporters import Silent
 from weft.report.progress import Progress
 
@@ -32,6 +33,7 @@ class ThisMachine:
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int) -> None:
         self.task, self.task_options, self.workers = task, task_options, workers
         self.cluster: Cluster = Local()
+        self.on_one_host = workers
 
     def __enter__(self) -> Self:
         self.session = self.cluster.open(PRELOAD)
@@ -39,6 +41,10 @@ class ThisMachine:
 
     def __exit__(self, *exc: object) -> None:
         self.session.close()
+
+    def threads_alone(self, threads: int) -> int:
+        """Return the threads of the single process: all that the workers use together on one host."""
+        return max(threads, min(threads * self.on_one_host, int(usable_cores())))
 
     def plan(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Prepared:
         return prepare(self._config(pattern, options, settings), self.session, Silent(), None)
@@ -55,9 +61,9 @@ class ThisMachine:
         return start(self._config(pattern, options, settings), self.session, observer, run_dir, interrupts)
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
-        given = {"partition": "shuffle", "batch": None, **settings}
+        given = {"partition": "shuffle", "batch": None, "workers": self.workers, **settings}
         given["restarts"] = 0  # a restart or a resize would distort the measurement
-        return make_config(self.task, pattern, self.cluster, self.task_options, options, workers=self.workers, **given)
+        return make_config(self.task, pattern, self.cluster, self.task_options, options, **given)
 
 
 class OnHosts(ThisMachine):
@@ -69,6 +75,7 @@ class OnHosts(ThisMachine):
         super().__init__(task, task_options, sum(slots.values()))
         self.hosts, self.insecure = format_hosts(slots), insecure
         self.cluster, self.network = pick_cluster("auto", slots), f"the hosts {self.hosts}"
+        self.first, self.on_one_host = next((name, count) for name, count in slots.items() if count)
 
     def __enter__(self) -> Self:
         config = self._config("allreduce", {}, {})
@@ -81,4 +88,5 @@ class OnHosts(ThisMachine):
         return self
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
-        return super()._config(pattern, options, {**settings, "hosts": self.hosts, "insecure": self.insecure})
+        hosts = self.first if settings.get("workers") == 1 else self.hosts
+        return super()._config(pattern, options, {**settings, "hosts": hosts, "insecure": self.insecure})

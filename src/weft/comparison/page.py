@@ -18,14 +18,14 @@ from markupsafe import Markup
 from weft.comparison.folder import PAGE
 from weft.comparison.goal import is_meaningless
 from weft.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
-from weft.comparison.results import Comparison, Row
-from weft.comparison.table import MEASURED, STOPPED, time_to_goal
+from weft.comparison.results import FIGURES, Comparison, Row
+from weft.comparison.table import STOPPED, format_speedup, measured_note, time_to_goal
 from weft.config import RunFolder, write_atomically
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
 from weft.report.html_elements import html_table, note
-from weft.report.measurement import Goal
+from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.settings.run_settings import SETTINGS
 from weft.utils.safe_text import hide_options
@@ -69,7 +69,8 @@ class Page:
 
     def __init__(self, found: Comparison) -> None:
         self.found = found
-        self.measured = [row for row in found if row.trials]
+        self.measured = [row for row in found.all_rows if row.trials]
+        self.command = Redaction(found.advice.command).settings
         self.made = f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S %Z}"
         self.version = __version__
         self.script = Markup(files("weft.comparison").joinpath("templates/sort.js").read_text("utf-8"))
@@ -77,7 +78,7 @@ class Page:
 
     @property
     def title(self) -> str:
-        number = len(self.measured)
+        number = sum(bool(row.trials) for row in self.found)
         return f"{self.found.task}: {number} pattern{'s' * (number != 1)} compared"
 
     @property
@@ -85,7 +86,7 @@ class Page:
         found = self.found
         goal = [("goal", str(found.goal))] if found.goal else []
         return [
-            ("task", found.task),
+            ("script" if found.is_script else "task", found.task),
             ("workers", str(found.workers)),
             ("budget", found.budget),
             ("network", found.network),
@@ -98,6 +99,8 @@ class Page:
         advice, goal = self.found.advice, self.found.goal
         if goal and is_meaningless(self.measured, goal):
             return f"No pattern improves {goal.metric}"
+        if advice.use_one_process:
+            return f"No pattern reaches {goal} clearly sooner than one process"
         if not advice.winner:
             return f"No pattern reaches {goal}"
         if advice.is_close:
@@ -120,8 +123,7 @@ class Page:
     def parts(self) -> list[PageSection]:
         found, goal, parts = self.found, self.found.goal, list[PageSection]()
         if self.measured:
-            table = figures_table(self.measured, goal, found.advice.leaders)
-            parts.append(PageSection("table", "Results", table + note(MEASURED)))
+            parts.append(PageSection("table", "Results", figures_table(found) + note(measured_note(found))))
         if self.measured and goal:
             sent = any(each.bytes for row in self.measured for trial in row.trials for each in trial.evaluations)
             chart = metric_over_bytes(found, goal) if sent else note("No data was sent.")
@@ -132,41 +134,30 @@ class Page:
         winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
         if predicted := [*winners, *map(note, found.prediction_notes())]:
             parts.append(PageSection("map", "Predictions for other networks", Markup("").join(predicted)))
-        if self.measured:
-            fates = [(", ".join(entries), fate) for fate, entries in found.fates()]
+        if fates := [(", ".join(entries), fate) for fate, entries in found.fates()]:
             parts.append(PageSection("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
-        if failures := [(row.entry, row.failure) for row in found if row.failure]:
+        if failures := [(row.entry, row.failure) for row in found.all_rows if row.failure]:
             parts.append(PageSection("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
         return [*parts, PageSection("settings", "Settings", settings(found))]
 
 
-def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Markup:
+def figures_table(found: Comparison) -> Markup:
     """Return the results as a sortable HTML table, initially ordered by the time to the goal."""
-    if goal:
-        rows = sorted(rows, key=lambda row: row.seconds_to(goal).middle)
-    metric = goal.metric if goal else "loss"
-    heads = [
-        "pattern",
-        f"time to {goal}" if goal else "",
-        f"final {metric}",
-        "examples/s",
-        "sent per worker",
-        "step memory",
-    ]
-    body = []
-    for row in rows:
-        end = row.at_end(metric).middle
-        speed, sent, memory = (
-            row.spread(name).middle for name in ("examples_per_s", "bytes_per_worker", "peak_memory")
-        )
-        cells: list[tuple[float | str, str]] = [
-            (row.entry, row.entry + STOPPED * row.stopped),
-            (row.seconds_to(goal).middle, time_to_goal(row, goal)) if goal else ("", ""),
-            (end, format_metric(end) if math.isfinite(end) else "not finite"),
-            (speed, format_count(speed)),
-            (sent, format_bytes(sent)),
-            (memory or math.nan, format_bytes(memory) if memory else "-"),
-        ]
+    goal, leaders, heads, body = found.goal, found.advice.leaders, [], []
+    for row in found.ranking:
+        speed, sent, memory = (row.spread(name).middle for name in FIGURES)
+        label = " ".join(filter(None, [row.entry, row.hidden_options])) + STOPPED * row.stopped
+        columns: dict[str, tuple[float | str, str]] = {"pattern": (row.entry, label)}
+        if goal:
+            columns[f"time to {goal}"] = row.seconds_to(goal).middle, time_to_goal(row, goal)
+            end = row.at_end(goal.metric).middle
+            columns[f"final {goal.metric}"] = end, format_metric(end) if math.isfinite(end) else "not finite"
+        columns |= {"examples/s": (speed, format_count(speed)), "sent per worker": (sent, format_bytes(sent))}
+        if not found.is_script:
+            columns["step memory"] = memory or math.nan, format_bytes(memory) if memory else "-"
+        if found.baseline is not None:
+            columns["speedup"] = found.speedup(row), format_speedup(found.speedup(row))
+        heads, cells = list(columns), list(columns.values())
         body.append(
             Markup("<tr{}>{}</tr>").format(
                 Markup(' class="first"') if row.entry in leaders else "", Markup("").join(_cells(cells))
@@ -212,7 +203,8 @@ def settings(found: Comparison) -> Markup:
     parts = list[Markup]()
     if command := reproduce_command(found, configs):
         parts.append(Markup("<p>To reproduce this comparison:</p><pre>{}</pre>").format(command))
-    given = {"task": found.task, **{f"task: {name}": value for name, value in hide_options(found.task_options).items()}}
+    hide = (lambda options: Redaction(options).settings) if found.is_script else hide_options
+    given = {"task": found.task, **{f"task: {name}": value for name, value in hide(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
         better, source = (
@@ -223,12 +215,13 @@ def settings(found: Comparison) -> Markup:
     given["runs per pattern"] = max((len(row.trials) for row in found), default=0)
     parts.append(html_table(["setting", "value"], [(name, _text(value)) for name, value in given.items()]))
     own = [
-        (row.entry, row.pattern, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-") for row in found
+        (row.entry, row.pattern, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-")
+        for row in found.all_rows
     ]
     parts.append(html_table(["entry", "pattern", "options", "run folders"], own))
     if configs:
         first = next(iter(configs.values()))
-        first = {**first, "task": first["task"] | {"options": hide_options(first["task"]["options"])}}
+        first = {**first, "task": first["task"] | {"options": hide(first["task"]["options"])}}
         rows = [(name, _text(value)) for name, value in first.items() if name not in OWN]
         parts.append(
             Markup("<details><summary>All run settings</summary>{}</details>").format(
@@ -255,11 +248,13 @@ def _config(row: Row) -> dict[str, Any]:
 
 def reproduce_command(found: Comparison, configs: Mapping[str, Mapping[str, Any]]) -> str:
     """Return the command that reproduces the comparison, or an empty string if the task was passed as an object."""
-    if any(not config["task"]["target"] for config in configs.values()):
+    if not found.is_script and any(not config["task"]["target"] for config in configs.values()):
         return ""
     words = ["compare", found.task, "--patterns", ",".join(row.entry for row in found), "--workers", str(found.workers)]
-    for name, value in found.task_options.items():
-        words += ["-t", f"{name}={value}"]
+    if found.is_script:
+        words += [word for text in found.task_options["metrics"] for word in ("--metric", text)]
+    else:
+        words += [word for name, value in found.task_options.items() for word in ("-t", f"{name}={value}")]
     for name, value in found.settings.items():
         flag = next(iter(SETTINGS[name].flags), "") if name in SETTINGS else ""
         words += [flag or f"--{name.replace('_', '-')}", _text(value)]
@@ -271,4 +266,5 @@ def reproduce_command(found: Comparison, configs: Mapping[str, Mapping[str, Any]
         words += ["--network", found.asked_network]
     if found.goal and found.goal.asked:
         words += ["--target", f"{found.goal.metric}:{found.goal.direction}={found.goal.value!r}"]
-    return weft_command(*words, "--rounds", str(max([1, *(len(row.trials) for row in found)])))
+    words += ["--rounds", str(max([1, *(len(row.trials) for row in found)]))]
+    return weft_command(*words, *(["--", *Redaction(found.task_options["args"]).settings] if found.is_script else []))

@@ -26,7 +26,7 @@ CALCULATED = (
 
 
 def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
-    rows = [row for row in found if row.trials]
+    rows = [row for row in found.all_rows if row.trials]
     whole = max(trial.seconds for row in rows for trial in row.trials)
     arrivals = {row.entry: row.seconds_to(goal).middle for row in rows}
     first = min(arrivals.values())
@@ -56,7 +56,7 @@ def _picture(
         arrivals: The x value at which each entry reaches the goal, or infinity if it never does.
         end: The time in seconds at which to cut off the x axis, or None if x is not a time.
     """
-    rows = [row for row in found if row.trials]
+    rows = [row for row in found.all_rows if row.entry in arrivals]
     lines = [_median_line(row, goal.metric, x_of) for row in rows]
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
     flags = list[Flag]()
@@ -69,7 +69,7 @@ def _picture(
     flags.sort(key=lambda flag: arrivals[rows[flag.line].entry])
     return line_chart(
         key,
-        Chart(f"Validation {goal.metric}", x_label, lines),
+        Chart(goal.metric if found.is_script else f"Validation {goal.metric}", x_label, lines),
         format_metric,
         seconds=end,
         x_text=None if end else x_text,

@@ -9,8 +9,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from weft.comparison.entries import BASELINE
 from weft.report.measurement import Goal, Trial
 from weft.utils.safe_text import hide_options
+from weft.utils.shell_commands import assignments
 
 
 class Spread(NamedTuple):
@@ -35,6 +37,11 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     if_one_dies: str = ""
     trials: list[Trial] = []
     failure: str = ""
+
+    @property
+    def hidden_options(self) -> str:
+        """The options that Weft has chosen for this row, and that its entry therefore does not show."""
+        return "" if "=" in self.entry else " ".join(assignments(self.options))
 
     def spread(self, name: str) -> Spread:
         """Return the spread of the ``Trial`` attribute ``name`` over this row's trials."""
@@ -80,16 +87,22 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         text: The recommendation and its reason.
         runner_up: The second fastest entry, if another one reached the goal.
         is_close: Whether the difference between the two is within the measurement noise.
+        use_one_process: Whether even the winner is not clearly faster than a single process.
+        command: The command that follows the recommendation, or an empty string if there is none.
     """
 
     winner: str
     text: str
     runner_up: str = ""
     is_close: bool = False
+    use_one_process: bool = False
+    command: str = ""
 
     @property
     def leaders(self) -> list[str]:
         """The recommended entries: the winner, plus the runner-up if the two are tied. Empty if there is no winner."""
+        if self.use_one_process:
+            return [BASELINE]
         return [entry for entry in (self.winner, self.runner_up * self.is_close) if entry]
 
 
@@ -114,7 +127,8 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The result of ``weft.compare``, with one row per entry of `--patterns`, in the given order.
 
-    Iterate over it to get the rows, or look one up by its entry, as in ``comparison["localsgd"]``.
+    Iterate over it to get the rows, or look one up by its entry, as in ``comparison["localsgd"]``. The row of
+    the single process is not among them, but in ``baseline``.
     """
 
     task: str
@@ -133,6 +147,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: str = ""  # the real hosts that the trials ran on, as --hosts takes them
     code: str = ""  # a digest of the task's source
     max_slowdown: float | None = None
+    baseline: Row | None = None
+    is_script: bool = False  # ``task_options`` then holds the script's "args" and the "metrics"
     version: int = 1
 
     def __iter__(self) -> Iterator[Row]:
@@ -142,13 +158,40 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return len(self.rows)
 
     def __getitem__(self, entry: str) -> Row:
-        return next(row for row in self.rows if row.entry == entry)
+        return {row.entry: row for row in self.all_rows}[entry]
+
+    @property
+    def all_rows(self) -> list[Row]:
+        return [*self.rows, *filter(None, [self.baseline])]
+
+    @property
+    def ranking(self) -> list[Row]:
+        """All rows that have a measurement, ordered by the time to the goal and then by throughput."""
+        return sorted(
+            (row for row in self.all_rows if row.trials),
+            key=lambda row: (
+                row.seconds_to(self.goal).middle if self.goal else 0,
+                -row.spread("examples_per_s").middle,
+            ),
+        )
+
+    def speedup(self, row: Row) -> float:
+        """Return how many times faster than one process the row reaches the goal, or NaN if that is unknown.
+
+        Without a goal, this is the ratio of the throughputs.
+        """
+        if self.baseline is None or not (self.baseline.trials and row.trials):
+            return math.nan
+        if self.goal is None:
+            return row.spread("examples_per_s").middle / (self.baseline.spread("examples_per_s").middle or math.nan)
+        alone, own = (each.seconds_to(self.goal).middle for each in (self.baseline, row))
+        return alone / own if math.isfinite(alone + own) and own else math.nan
 
     def fates(self) -> list[tuple[str, list[str]]]:
         """Group the entries by how their pattern handles a process failure. Return (description, entries) pairs."""
         alike: dict[str, list[str]] = {}
         for row in self.rows:
-            if row.trials:
+            if row.trials and row.if_one_dies:
                 alike.setdefault(row.if_one_dies, []).append(row.entry)
         return list(alike.items())
 
@@ -173,8 +216,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def as_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-compatible data, with the summary statistics added to each row."""
         whole: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
-        for row, plain in zip(self.rows, whole["rows"], strict=True):
-            plain.update(figures(row, self.goal))
+        for row, plain in zip(self.all_rows, [*whole["rows"], whole["baseline"]]):
+            plain.update(figures(row, self.goal), speedup=None if math.isnan(x := self.speedup(row)) else x)
         return whole
 
 

@@ -70,7 +70,7 @@ class ShapedNetwork(ThisMachine):
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str) -> None:
         super().__init__(task, task_options, workers)
-        self.rate = rate
+        self.rate, self.on_one_host = rate, 1
         self.network = f"{describe_rate(rate)} between workers (network namespaces)"
         self._hosts = ExitStack()
 
@@ -97,7 +97,7 @@ class PacedSockets(ThisMachine):
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str, why: str) -> None:
         super().__init__(task, task_options, workers)
-        self.bytes_per_s = round(bits_per_s(rate) / 8)
+        self.bytes_per_s, self.on_one_host = round(bits_per_s(rate) / 8), 1
         if self.bytes_per_s > MAX_PACING_RATE:
             raise ConfigError(
                 f"Cannot limit the network to {describe_rate(rate)}. Such a high limit requires virtual hosts, which "
@@ -111,6 +111,8 @@ class PacedSockets(ThisMachine):
         return self
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
+        if settings.get("workers") == 1:
+            return super()._config(pattern, options, settings)
         processes = sum(role.count for role in registry.build(pattern, options).roles(self.workers))
         pace = [{"kind": "throttle", "rank": rank, "bytes_per_s": self.bytes_per_s} for rank in range(processes)]
         return super()._config(pattern, options, {**settings, "link": "tcp", "faults": pace})

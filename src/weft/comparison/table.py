@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from statistics import median
 
 from rich import box
 from rich.console import Console, Group, RenderableType
+from rich.markup import escape
 from rich.status import Status
 from rich.table import Table
 from rich.text import Text
@@ -19,11 +21,11 @@ from weft.report.formatting import format_bytes, format_count, format_metric, fo
 from weft.report.measurement import Goal, Trial
 
 MEASURED = (
-    "Times and throughput cover training only, without startup, evaluations and checkpoints. Step memory is the peak "
-    "of a step in one worker, without Python and torch. Throughput is the total of all workers."
+    "Times and throughput cover training only, without startup, evaluations and checkpoints. Throughput is the total "
+    "of all workers."
 )
+MEMORY = " Step memory is the peak of a step in one worker, without Python and torch."
 STOPPED = " (stopped early)"
-ENTRY_WIDTH = 26  # longer entries get their options on a second line
 
 
 class Live(Watcher):
@@ -32,7 +34,7 @@ class Live(Watcher):
     def __init__(self, console: Console) -> None:
         self.console = console
         self.status = Status("Planning each pattern", console=console)
-        self.doing = ""
+        self.doing = self.left = ""
 
     def __enter__(self) -> Live:
         self.status.start()
@@ -43,14 +45,17 @@ class Live(Watcher):
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
         self.doing = f"{entry}, {number} of {of}"
-        self.status.update(self.doing)
+        self.status.update(self.doing + self.left)
 
     def on_progress(self, part: float) -> None:
-        self.status.update(f"{self.doing}: {format_share(min(1.0, part))}")
+        self.status.update(f"{self.doing}: {format_share(min(1.0, part))}{self.left}")
+
+    def on_eta(self, seconds: float) -> None:
+        self.left = f" · about {format_seconds(math.ceil(seconds))} left in total" if seconds > 0 else ""
 
     def on_trial(self, entry: str, trial: Trial) -> None:
         trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
-        self._say(f"{entry}: {last_metrics(trial)} after {trained}")
+        self._say(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
 
     def on_failure(self, entry: str, why: str) -> None:
         self._say(f"{entry}: skipped: {why}")
@@ -66,21 +71,27 @@ class Live(Watcher):
 
 
 def render(found: Comparison) -> RenderableType:
-    goal = found.goal
     title = Text(f"\n{found.task} · {found.workers} workers · {found.budget} · {found.network}", style="bold")
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
-    table.add_column("pattern", overflow="fold", min_width=min(16, max(len(row.entry) for row in found)))
-    for name in column_headers(goal):
+    table.add_column("pattern", overflow="fold")
+    rows = [(row, cells(found, row)) for row in found.ranking]
+    for name in rows[0][1] if rows else ():
         table.add_column(name, justify="right", no_wrap=True)
-    for row in found:
-        if row.trials:
-            style = "bold green" if row.entry in found.advice.leaders else ""
-            entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
-            table.add_row(entry + f"\n{STOPPED}" * row.stopped, *cells(row, goal), style=style)
-    parts: list[RenderableType] = [title, Text(), table, Text(), Text(MEASURED), Text(failure_behavior(found))]
+    for row, texts in rows:
+        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *[STOPPED.strip()] * row.stopped]
+        style = "bold green" if row.entry in found.advice.leaders else ""
+        table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
+    parts: list[RenderableType] = [title, Text(), table, Text(), Text(measured_note(found))]
+    parts += [Text(text) for text in [failure_behavior(found)] if text]
     parts += [Text(f"warning: {text}") for text in found.warnings]
     parts += [Text(line) for line in prediction_lines(found)]
     return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *winner_line(found))
+
+
+def measured_note(found: Comparison) -> str:
+    basis = "time to the goal" if found.goal else "throughput"
+    speedup = f" The speedup compares the {basis} with that of one process." * (found.baseline is not None)
+    return MEASURED + speedup + MEMORY * (not found.is_script)
 
 
 def prediction_lines(found: Comparison) -> Iterator[str]:
@@ -104,42 +115,42 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
 
 def winner_line(found: Comparison) -> list[RenderableType]:
     """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
-    results = [f"{entry}: validation {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
-    label = "tied" if found.advice.is_close else "winner"
+    kind, leaders = "validation " * (not found.is_script), found.advice.leaders
+    results = [f"{entry}: {kind}{last_metrics(found[entry].trials[-1])}" for entry in leaders]
+    label = "tied" if len(leaders) > 1 else "winner"
     return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
 
 
 def last_metrics(trial: Trial) -> str:
+    if not trial.evaluations:
+        return f"{format_count(trial.examples_per_s)} examples/s"
     return "  ".join(f"{name} {format_metric(value)}" for name, value in trial.evaluations[-1].metrics.items())
 
 
-def column_headers(goal: Goal | None) -> list[str]:
-    to, metric = (f"{goal.value:.4g}", goal.metric) if goal else ("goal", "loss")
-    return [
-        f"time to\n{to}",
-        f"final\n{metric}",
-        "examples\nper sec",
-        "sent\nper\nworker",
-        "step\nmemory",
-        "compute/\ncomm./\nwait (%)",
-    ]
+def cells(found: Comparison, row: Row) -> dict[str, str]:
+    """Return the row's cells by column header."""
+    goal, time, memory, texts = found.goal, row.time, row.spread("peak_memory").middle, dict[str, str]()
+    if goal:
+        texts[f"time to\n{goal.value:.4g}"] = time_to_goal(row, goal)
+    if found.baseline is not None:
+        texts["speed-\nup"] = format_speedup(found.speedup(row))
+    if goal:
+        texts[escape(f"final\n{goal.metric}")] = format_metric(row.at_end(goal.metric).middle)
+    texts["examples\nper sec"] = format_count(row.spread("examples_per_s").middle)
+    texts["sent\nper\nworker"] = format_bytes(row.spread("bytes_per_worker").middle)
+    if not found.is_script:
+        texts["step\nmemory"] = format_bytes(memory) if memory else "-"
+    shares = (f"{100 * time.get(name, 0.0):.0f}" for name in ("compute", "communication", "waiting"))
+    return texts | {"compute/\ncomm./\nwait (%)": "/".join(shares)}
 
 
-def cells(row: Row, goal: Goal | None) -> list[str]:
-    time = row.time
-    return [
-        time_to_goal(row, goal) if goal else "",
-        format_metric(row.at_end(goal.metric if goal else "loss").middle),
-        format_count(row.spread("examples_per_s").middle),
-        format_bytes(row.spread("bytes_per_worker").middle),
-        format_bytes(row.spread("peak_memory").middle) if row.spread("peak_memory").middle else "-",
-        "/".join(f"{100 * time.get(name, 0.0):.0f}" for name in ("compute", "communication", "waiting")),
-    ]
+def format_speedup(speedup: float) -> str:
+    return "-" if math.isnan(speedup) else f"{speedup:.2f}x" if speedup < 10 else f"{speedup:.0f}x"
 
 
 def time_to_goal(row: Row, goal: Goal) -> str:
     """Format the row's time to the goal, or a lower bound if it was stopped before it got there."""
-    if row.stopped and not math.isfinite(row.seconds_to(goal).middle):
+    if row.stopped and row.trials[-1].evaluations and not math.isfinite(row.seconds_to(goal).middle):
         return f"> {format_seconds(row.trials[-1].evaluations[-1].seconds)}"
     return with_spread(row.seconds_to(goal))
 

@@ -26,13 +26,15 @@ def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slow
         return False
     reached = [t for row in rows for t in row.trials if not t.stopped and math.isfinite(t.seconds_to(goal))]
     return (
-        bool(reached)
+        bool(reached and trial.evaluations)
         and trial.evaluations[-1].seconds > max_slowdown * min(t.seconds for t in reached)
         and trial.seconds_to(goal) > min(t.seconds_to(goal) for t in reached)
     )
 
 
-def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
+def was_stopped(
+    path: Path, should_stop: Callable[[Trial], bool], convert: Callable[[Event], Event | None] = lambda event: event
+) -> bool:
     """Return True if the run in ``path`` is already so far behind that ``should_stop`` would stop it.
 
     A resumed comparison uses this to avoid repeating a run that was stopped early.
@@ -40,7 +42,7 @@ def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
     if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
         return False
     reader = TrialReader()
-    for event in read_events(events):
+    for event in filter(None, map(convert, read_events(events))):
         reader.add(event)
     return bool(reader.evaluations and reader.workers) and should_stop(reader.trial())
 

@@ -5,42 +5,31 @@ The order of the patterns rotates between rounds, so that changes in the machine
 
 from __future__ import annotations
 
+import contextlib
 import re
-import shutil
+import statistics
 import time
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from weft.comparison.advice import advise
-from weft.comparison.entries import Entry
-from weft.comparison.folder import is_done, save
-from weft.comparison.forecast import predict
+from weft.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
+from weft.comparison.entries import BASELINE, Entry, parse_entry
+from weft.comparison.folder import save
 from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings
-from weft.comparison.length import corrected_steps, misses_budget, steps_of, steps_within
-from weft.comparison.local import ThisMachine
-from weft.comparison.results import Comparison, Row
-from weft.comparison.time_limit import TimeLimit, is_far_behind, was_stopped
-from weft.config import RunFolder
+from weft.comparison.results import Comparison, Prediction, Row
+from weft.comparison.time_limit import is_far_behind
 from weft.driver import Interrupts
-from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
-from weft.patterns import registry
-from weft.patterns.base import describe_failure
-from weft.patterns.training.compression_plan import TOO_SMALL
-from weft.plan import Plan
-from weft.report.formatting import format_seconds
-from weft.report.measurement import Goal, Trial, trial_of
-from weft.report.progress import Progress
+from weft.report.measurement import Goal, Trial
 
-#: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
-#: ``MAX_EVAL_FRACTION`` of the training time.
-EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.5
-FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
 MAX_AUTO_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
+#: The entry that is added if allreduce spends at least this fraction of its time on the network.
+COMPRESSED, NETWORK_BOUND = "allreduce:compress=topk:0.01", 0.3
 
 
 class Watcher:
@@ -51,6 +40,9 @@ class Watcher:
 
     def on_progress(self, part: float) -> None:
         pass
+
+    def on_eta(self, seconds: float) -> None:
+        """Called with an estimate of the time until the whole comparison ends."""
 
     def on_trial(self, entry: str, trial: Trial) -> None:
         pass
@@ -73,6 +65,7 @@ class Request:
         settings: The run arguments that all entries share. ``seconds`` or ``examples`` may replace ``steps``.
         target: The metric, direction and value of the goal.
         rounds: The number of runs per entry, or 0 to choose it automatically.
+        may_add: Whether entries may be added, because the user has not listed any.
     """
 
     task: str
@@ -85,75 +78,122 @@ class Request:
     network: str = ""
     code: str = ""
     max_slowdown: float | None = None
+    may_add: bool = False
 
 
-class Trials:
+class Trials(ABC):
     """The runner of a comparison. It plans and trains each entry, and collects the results and failures."""
 
+    is_script = False
+
     def __init__(
-        self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
+        self, asked: Request, network: str, hosts: str, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
-        self.asked, self.place, self.folder, self.watcher, self.interrupts = asked, place, folder, watcher, interrupts
+        self.asked, self.folder, self.watcher, self.interrupts = asked, folder, watcher, interrupts
+        self.network, self.hosts = network, hosts
         self.entries = list(asked.entries)
-        self.common = {name: value for name, value in asked.settings.items() if name not in ("seconds", "examples")}
-        self.steps: dict[str, int] = {}  # steps per run for each entry, if the budget is in seconds
-        self.prepared: dict[str, Prepared] = {}  # by entry
         self.failures: dict[str, str] = {}
         self.first_error: WeftError | None = None
         self.trials: dict[str, list[Trial]] = {entry.text: [] for entry in asked.entries}
         self.warnings: list[str] = []
+        self._durations: list[float] = []  # of the runs so far, including their startup
+        self._round = self._runs_left = 0  # the latter in this round, after the current run
+        self._began_s = self._run_began_s = time.monotonic()
 
-    def make_plans(self) -> None:
-        """Plan every entry before training starts. Record why an entry cannot run, and raise if no entry can."""
-        errors = dict[str, WeftError]()
-        for entry in list(self.entries):
-            if entry.refusal:
-                self.failures[entry.text] = entry.refusal
-                continue
-            try:
-                self.prepared[entry.text] = self.plan(entry)
-            except (ConfigError, TaskError, DataError) as error:
-                errors[entry.text] = error
-                self.failures[entry.text] = error.message
-        if errors and not self.prepared:  # the task or a shared setting is at fault, so report it once
-            raise next(iter(errors.values()))
-        if not self.prepared:
-            raise ConfigError(" ".join(f"{text} cannot run: {why}." for text, why in self.failures.items()))
-        for text, why in self.failures.items():
-            self.watcher.on_failure(text, why)
-        for text, prepared in self.prepared.items():
-            self.warnings += [f"{text}: {TOO_SMALL}." for note in prepared.plan.notes if TOO_SMALL in note][:1]
-        if self.asked.target is not None:
-            goal_from_target(self.asked.target, self.metrics)
+    # -- what differs between tasks and scripts
 
-    def plan(self, entry: Entry) -> Prepared:
-        found = self.place.plan(entry.pattern, entry.options, self.common)
-        if "examples" in self.asked.settings and "steps" not in self.common:  # planning has fixed the batch size
-            self.common["steps"] = steps_of(self.asked.settings["examples"], found.config.batch)
-            found = self.place.plan(entry.pattern, entry.options, self.common)
-        if (fitting := found.plan.fitting) and not entry.options:
-            fitted = entry._replace(options={name: str(value) for name, value in fitting.items()})
-            self.entries[self.entries.index(entry)] = fitted
-            found = self.place.plan(fitted.pattern, fitted.options, self.common)
-        return found
+    @abstractmethod
+    def plan(self, entry: Entry) -> Entry:
+        """Check that the entry can run, and return it with any options that suit this comparison."""
+
+    @abstractmethod
+    def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+        """Train ``entry`` in the run folder ``path``, and return the measurements.
+
+        A run in ``path`` is reused if it has finished, or if ``should_stop`` has stopped it.
+        """
 
     @property
+    @abstractmethod
     def metrics(self) -> dict[str, str]:
-        """The task's metrics, each with the direction in which it improves."""
-        return next(iter(self.prepared.values())).plan.metric_goals
+        """The metrics that are known so far, each with the direction in which it improves."""
+
+    @abstractmethod
+    def command(self, entry: Entry) -> str:
+        """Return the command that trains with the entry's settings, or "" if there is none."""
+
+    @abstractmethod
+    def budget(self) -> str: ...
+
+    def more_entries(self) -> list[Entry]:
+        """Return the entries that the first round has shown to be worth a run."""
+        plain = next((row for row in self._rows() if row.entry == "allreduce" and row.trials), None)
+        is_bound = plain is not None and overhead_fraction(plain) >= NETWORK_BOUND
+        return [parse_entry(COMPRESSED)] if is_bound and (self.asked.network or self.hosts) else []
+
+    def is_useful(self, entry: Entry) -> bool:
+        return True
+
+    def fate(self, entry: Entry) -> str:
+        """Describe what happens if one of the entry's processes fails."""
+        return ""
+
+    def predictions(self, rows: Sequence[Row], goal: Goal) -> list[Prediction]:
+        return []
+
+    def missed_budget(self, rows: Sequence[Row]) -> list[str]:
+        return []
+
+    # -- running
+
+    def make_plans(self) -> None:
+        """Plan every entry before training starts. Record why an entry cannot run, and raise if no pattern can."""
+        errors = dict[str, WeftError]()
+        for number, entry in enumerate(self.entries):
+            if entry.refusal:
+                self.failures[entry.text] = entry.refusal
+            elif entry.text != BASELINE or not self._has_none_left:
+                try:
+                    self.entries[number] = self.plan(entry)
+                except (ConfigError, TaskError, DataError) as error:
+                    errors[entry.text] = error
+                    self.failures[entry.text] = error.message
+        if self._has_none_left:  # the task or a shared setting is at fault, so report it once
+            refusals = " ".join(f"{text} cannot run: {why}." for text, why in self.failures.items())
+            raise next(iter(errors.values()), ConfigError(refusals))
+        for text, why in self.failures.items():
+            self.watcher.on_failure(text, why)
+
+    @property
+    def _has_none_left(self) -> bool:
+        return all(entry.text in self.failures for entry in self.entries if entry.text != BASELINE)
 
     def run(self) -> None:
-        """Run all rounds. If every entry fails, raise the first error."""
-        begun, number = time.monotonic(), 0
-        while self.needs_another_round(number, max(time.monotonic() - begun, self.trained_s)):
+        """Run all rounds. If every pattern fails, raise the first error."""
+        self._began_s = time.monotonic()
+        while self.needs_another_round(self._round, max(time.monotonic() - self._began_s, self.trained_s)):
             todo = [entry for entry in self.entries if not self.is_eliminated(entry)]
-            at = number % max(1, len(todo))
-            for k, entry in enumerate([*todo[at:], *todo[:at]], 1):
-                self.watcher.on_begin(entry.text, k, len(todo))
-                self.run_once(entry, number)
-            number += 1
-        if self.first_error is not None and not any(self.trials.values()):
+            at = self._round % max(1, len(todo))
+            todo = [*todo[at:], *todo[:at]]
+            for k, entry in enumerate(todo, 1):  # which may grow meanwhile
+                if not self._has_none_left:
+                    self._runs_left = len(todo) - k
+                    self.watcher.on_begin(entry.text, k, len(todo))
+                    self.run_once(entry, self._round)
+                if self.asked.may_add and not self._round:
+                    todo += self._add([each for each in self.more_entries() if each.text not in self.trials])
+            self._round += 1
+        if self.first_error is not None and not any(row.trials for row in self._rows()):
             raise self.first_error
+
+    def _add(self, entries: Sequence[Entry]) -> list[Entry]:
+        added = []
+        for entry in entries:
+            self.trials[entry.text] = []
+            with contextlib.suppress(ConfigError, TaskError):  # the user has not asked for it
+                added += [planned] if self.is_useful(planned := self.plan(entry)) else []
+        self.entries += added
+        return added
 
     def is_eliminated(self, entry: Entry) -> bool:
         """Return True if the entry should be left out of further rounds, because it failed or was far behind."""
@@ -179,18 +219,32 @@ class Trials:
         return sum(trial.seconds for trials in self.trials.values() for trial in trials)
 
     def needs_another_round(self, done: int, seconds: float) -> bool:
-        if len(self.failures) == len(self.entries):
+        if self._has_none_left:
             return False
         if self.asked.rounds:
             return done < self.asked.rounds
         return done == 0 or (done < MAX_AUTO_ROUNDS and seconds * (done + 1) / done <= ROUNDS_S)
 
+    def on_progress(self, part: float) -> None:
+        """Report the fraction of the current run that is done, and estimate the time left."""
+        now_s = time.monotonic()
+        self.watcher.on_progress(part)
+        elapsed_s = now_s - self._run_began_s
+        if durations := [*self._durations, *([elapsed_s / part] if 0.1 <= part < 1 else [])]:
+            each_s = statistics.fmean(durations)
+            left_s = (1 - min(part, 1.0)) * each_s + self._runs_left * each_s
+            rounds, per_round = self._round + 1, sum(not self.is_eliminated(entry) for entry in self.entries)
+            while self.needs_another_round(rounds, now_s - self._began_s + left_s):
+                rounds, left_s = rounds + 1, left_s + per_round * each_s
+            self.watcher.on_eta(left_s)
+
     def run_once(self, entry: Entry, number: int) -> None:
         path = self.folder / f"{re.sub(r'[^A-Za-z0-9.=_-]+', '-', entry.text)}-{number + 1}"
+        # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
+        should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
+        self._run_began_s = time.monotonic()
         try:
-            if "seconds" in self.asked.settings and entry.text not in self.steps:
-                self.find_length(entry, path)
-            trial = self.train(entry, path)
+            trial = self.train(entry, path, should_stop)
         except Interrupted:
             raise
         except WeftError as error:
@@ -203,109 +257,58 @@ class Trials:
             return
         self.trials[entry.text].append(trial)
         save(self.result(), self.folder)
+        if (took_s := time.monotonic() - self._run_began_s) > trial.seconds:  # otherwise the run was reused
+            self._durations.append(took_s)
+        self.on_progress(1.0)
         self.watcher.on_trial(entry.text, trial)
-
-    def find_length(self, entry: Entry, first: Path) -> None:
-        """Choose the number of steps that makes a run of ``entry`` last as long as the time budget.
-
-        ``first`` is the folder of the entry's first run. If that run has already finished, its step count is reused.
-        Otherwise, the count is estimated from short runs and tested with a full run in ``first``. If that run is much
-        too long or too short, it is deleted and the count is corrected.
-        """
-        if is_done(first) and (steps := RunFolder.open(first).config().steps):
-            self.set_length(entry, steps)
-            return
-        seconds, batch = self.asked.settings["seconds"], self.prepared[entry.text].config.batch
-        steps = steps_within(seconds, batch, lambda steps: self.time_short_run(entry, steps))
-        self.set_length(entry, steps)
-        if (better := corrected_steps(steps, self.train(entry, first).seconds, seconds)) != steps:
-            shutil.rmtree(first)
-            self.set_length(entry, better)
-
-    def set_length(self, entry: Entry, steps: int) -> None:
-        self.steps[entry.text] = steps
-        self.prepared[entry.text] = self.place.plan(entry.pattern, entry.options, self.settings_of(entry))
-
-    def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
-        """Time a short run and delete its run folder."""
-        path = self.folder / "trying"
-        settings = {**self.common, "epochs": None, "steps": steps, "save_every": 0}
-        try:
-            (place or self.place).run(entry.pattern, entry.options, settings, path, Progress(), self.interrupts)
-            return trial_of(RunFolder.open(path))
-        finally:
-            shutil.rmtree(path, ignore_errors=True)
 
     def entry(self, text: str) -> Entry:
         return next(entry for entry in self.entries if entry.text == text)
 
-    def settings_of(self, entry: Entry) -> dict[str, Any]:
-        return self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {})
+    # -- results
 
-    def train(self, entry: Entry, path: Path) -> Trial:
-        """Train ``entry`` in the run folder ``path``, and return the measurements.
-
-        A run in ``path`` is reused if it has finished or was stopped for being far behind.
-        """
-        # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
-        should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
-        if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
-            every = eval_every(self.prepared[entry.text].plan)
-            settings = {**self.settings_of(entry), "save_every": 0, "eval_every": every}
-            with TimeLimit(should_stop, self.interrupts, self.watcher.on_progress, self.warnings) as watch:
-                self.place.run(entry.pattern, entry.options, settings, path, watch, self.interrupts)
-        return trial_of(RunFolder.open(path))
+    def _row(self, entry: Entry) -> Row:
+        return Row(
+            entry=entry.text,
+            pattern=entry.pattern,
+            options=entry.options,
+            if_one_dies=self.fate(entry),
+            trials=self.trials[entry.text],
+            failure=self.failures.get(entry.text, ""),
+        )
 
     def _rows(self) -> list[Row]:
-        return [
-            Row(
-                entry=entry.text,
-                pattern=entry.pattern,
-                options=entry.options,
-                if_one_dies=describe_failure(registry.build(entry.pattern, entry.options), self.asked.workers)
-                if entry.text in self.prepared
-                else "",
-                trials=self.trials[entry.text],
-                failure=self.failures.get(entry.text, ""),
-            )
-            for entry in self.entries
-        ]
+        return [self._row(entry) for entry in self.entries if entry.text != BASELINE]
 
     def result(self) -> Comparison:
         """Return the comparison of the trials finished so far."""
         rows = self._rows()
-        goal = self._goal(rows)
+        goal, baseline = self._goal(rows), next((self._row(e) for e in self.entries if e.text == BASELINE), None)
+        advice = advise(rows, goal) if self.metrics else advise_by_throughput(rows)
+        advice = against_baseline(advice, rows, baseline, goal)
+        if advice.leaders:
+            advice = msgspec.structs.replace(advice, command=self.command(self.entry(advice.leaders[0])))
+        every = [*rows, *filter(None, [baseline])]
         return Comparison(
             task=self.asked.task,
             task_options=self.asked.task_options,
             workers=self.asked.workers,
             settings=self.asked.settings,
-            budget=self._budget(),
-            network=self.place.network,
+            budget=self.budget(),
+            network=self.network,
             goal=goal,
             rows=rows,
-            advice=advise(rows, goal),
+            advice=advice,
             folder=str(self.folder),
-            predictions=predict(rows, self.prepared, goal) if goal is not None else [],
-            warnings=[*self.warnings, *self._missed(rows), *self._stopped(rows), *goal_warnings(rows, goal)],
+            predictions=self.predictions(rows, goal) if goal is not None else [],
+            warnings=[*self.warnings, *self.missed_budget(every), *self._stopped(every), *goal_warnings(rows, goal)],
             asked_network=self.asked.network,
-            hosts=self.place.hosts,
+            hosts=self.hosts,
             code=self.asked.code,
             max_slowdown=self.asked.max_slowdown,
+            baseline=baseline,
+            is_script=self.is_script,
         )
-
-    def _missed(self, rows: Sequence[Row]) -> list[str]:
-        """Return a warning if any entry trained much longer or shorter than the budget in seconds."""
-        if (seconds := self.asked.settings.get("seconds")) is None:
-            return []
-        took = {row.entry: row.spread("seconds").middle for row in rows if row.trials}
-        off = [f"{entry} trained for {format_seconds(s)}" for entry, s in took.items() if misses_budget(s, seconds)]
-        if not off:
-            return []
-        return [
-            f"The budget was {format_seconds(seconds)}, but {', '.join(off)}. "
-            "Either the machine's speed changed, or the steps are too long for this budget."
-        ]
 
     def _stopped(self, rows: Sequence[Row]) -> list[str]:
         if not (entries := [row.entry for row in rows if row.stopped]):
@@ -315,36 +318,11 @@ class Trials:
             f"{', '.join(entries)}. Their figures cover only part of the budget."
         ]
 
-    def _budget(self) -> str:
-        found = next(iter(self.prepared.values()), None)
-        if "seconds" in self.asked.settings:
-            return f"about {format_seconds(self.asked.settings['seconds'])} of training"
-        return describe_budget(found.plan) if found else ""
-
     def _goal(self, rows: Sequence[Row]) -> Goal | None:
-        if not self.prepared:
+        if not self.metrics:
             return None
         return (
             derive_goal(rows, self.metrics)
             if self.asked.target is None
             else goal_from_target(self.asked.target, self.metrics)
         )
-
-
-def eval_every(plan: Plan) -> int:
-    """Return the number of steps between evaluations.
-
-    Unless the config already sets the interval, it is a multiple of the pattern's synchronization period. The replicas
-    are in sync at those steps, so evaluating needs no extra communication.
-    """
-    if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
-        return int(every)
-    paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
-    number = min(EVALUATIONS, max(MIN_EVALUATIONS, paid))
-    return max(1, round(plan.steps / number / plan.period)) * plan.period
-
-
-def describe_budget(plan: Plan) -> str:
-    if plan.epochs is None or plan.epochs < 1:
-        return f"{plan.steps * plan.batch:,} examples"
-    return f"{plan.epochs:.3g} epochs"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE)
 
 
-def code_of(task: Task | str) -> str:
+def code_of(task: Task | str, is_script: bool = False) -> str:
     """Return a hash of the source code of ``task``: its class for an instance, or its file for a name.
 
     The result is an empty string for the name of a built-in task, or if the source cannot be read.
@@ -25,6 +25,8 @@ def code_of(task: Task | str) -> str:
     try:
         if not isinstance(task, str):
             text = inspect.getsource(type(task))
+        elif is_script:
+            text = Path(task).read_text("latin-1")
         elif task not in TASKS and (path := _file_of(task)):
             text = MAIN.sub("", path.read_text())
         else:

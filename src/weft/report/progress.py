@@ -29,7 +29,7 @@ class Progress(Silent):
         self.steps = plan.steps
 
     def on_event(self, event: Event) -> None:
-        if event.kind == "ticks":
+        if event.kind == "ticks" and self.steps:
             self.say(event.values["last"] / self.steps)
         elif event.kind in ("warning", "privacy"):
             text = SEVERAL_PRIVATE_RUNS if event.kind == "privacy" else event.values["text"]

@@ -118,5 +118,8 @@ class ScriptConsole(Warnings):
 def write(fd: int, data: bytes) -> None:
     stream = sys.stdout if fd == 1 else sys.stderr
     stream.flush()
-    stream.buffer.write(data)
-    stream.buffer.flush()
+    if hasattr(stream, "buffer"):
+        stream.buffer.write(data)
+    else:
+        stream.write(data.decode(errors="replace"))
+    stream.flush()

@@ -27,6 +27,7 @@ MIRROR = ".mirror"
 #: Small files in the working directory and in output folders are copied up front, which also protects them from
 #: subprocesses and native code.
 SMALL_BYTES, MOST_COPIES = 1 << 20, 100
+MAX_LINKS = 40  # as in Linux
 #: For each audit event that changes a directory entry, the positions of its paths and their directory descriptors.
 CHANGES = {
     "os.remove": [(0, 1)],
@@ -59,7 +60,7 @@ class Mirror:
         """Move this process into the mirror, and return ``command`` with its absolute paths mapped."""
         here = os.getcwd()
         with self._locked():
-            self._own(self.root + here, copies=True)
+            self._own(self._reach(self.root + here), copies=True)
         os.chdir(self.root + here)
         os.environ["PWD"] = self.root + here
         sys.dont_write_bytecode = True
@@ -87,23 +88,34 @@ class Mirror:
             self._change(entry_path(args[path], args[dir_fd]), event)
 
     def _change(self, path: str, how: str) -> None:
-        path = os.path.normpath(path)
-        if not is_within(path, self.root):
-            return self._check_outside(path, how)
+        """Make ``path`` private before it is changed. ``how`` is "write", "truncate" or the name of an audit event."""
+        if is_within(os.path.normpath(path), "/dev", "/proc"):
+            return
         with self._locked():
-            self._own(os.path.dirname(path))
-            if not self._is_borrowed(path):
-                return None
-            if os.path.isdir(path):
-                self._own(path, copies=how == "os.mkdir")
-                if how in ("os.rename", "shutil.rmtree"):
-                    self._own_tree(path, copies=how == "os.rename")
-            elif how not in ("os.remove", "os.mkdir"):
+            path = self._reach(path, follows=how not in CHANGES)
+            if not is_within(path, self.root):
+                self._check_outside(path, how)
+            elif how == "os.rename" or (how != "os.remove" and not os.path.isdir(path)):
                 self._copy(path, is_empty=how == "truncate")
-        return None
+            elif how != "os.remove":
+                self._own(path, copies=how == "os.mkdir")
+
+    def _reach(self, path: str, follows: bool = True) -> str:
+        """Resolve ``path`` like ``realpath``, but replace the mirror's links to folders instead of following them."""
+        current, names, links = "/", path.split("/")[::-1], 0
+        while names:
+            if (name := names.pop()) in ("", "."):
+                continue
+            self._own(current)
+            inner = os.path.normpath(os.path.join(current, name))
+            if os.path.islink(inner) and not self._is_borrowed(inner) and (names or follows) and links < MAX_LINKS:
+                target, links = os.readlink(inner), links + 1
+                names += target.split("/")[::-1]
+                inner = "/" if os.path.isabs(target) else current
+            current = inner
+        return current
 
     def _check_outside(self, path: str, how: str) -> None:
-        path = os.path.realpath(path)
         is_shared = is_within(path, self.trial, *self._shared) or path.startswith(self._hidden)
         if is_shared or how == "os.mkdir" or path.endswith(".lock") or "__pycache__" in path:
             return
@@ -121,22 +133,16 @@ class Mirror:
         if is_within(folder, self.root) and os.path.isdir(folder) and os.path.realpath(folder) == folder:
             with self._locked():
                 for path in (os.path.join(folder, name) for name in os.listdir(folder)):
-                    original = path[len(self.root) :]
-                    is_plain = os.path.isdir(path) and not os.path.islink(original)
-                    if is_plain and self._is_borrowed(path) and not is_within(self.trial, original):
+                    if not is_within(self.trial, path[len(self.root) :]):
                         self._own(path)
 
     def _is_borrowed(self, path: str) -> bool:
-        return os.path.islink(path) and os.readlink(path) == path[len(self.root) :]
+        return path.startswith(self.root) and os.path.islink(path) and os.readlink(path) == path[len(self.root) :]
 
     def _own(self, folder: str, copies: bool = False) -> None:
-        """Turn ``folder`` and its parents into real folders of the mirror, which hold links to the original entries."""
-        folder = folder.rstrip("/")
-        if folder != self.root:
-            self._own(os.path.dirname(folder))
-        if not (self._is_borrowed(folder) and os.path.isdir(folder)) and (
-            folder != self.root or os.path.exists(folder)
-        ):
+        """If ``folder`` is a link to the original, replace it with a folder of links to the original's entries."""
+        is_new = folder == self.root and not os.path.exists(folder)
+        if not (is_new or (self._is_borrowed(folder) and os.path.isdir(folder))):
             return
         original, staged = folder[len(self.root) :] or "/", os.path.join(self.trial, f"{MIRROR}-staged")
         os.mkdir(staged)
@@ -147,25 +153,26 @@ class Mirror:
         budget = MOST_COPIES * copies
         for entry in entries:
             is_small = budget and entry.is_file() and entry.stat().st_size <= SMALL_BYTES
-            if is_small and not entry.name.startswith(".") and os.access(entry.path, os.R_OK):
+            if entry.is_symlink():
+                target = os.readlink(entry.path)
+                os.symlink(self.root * os.path.isabs(target) + target, os.path.join(staged, entry.name))
+            elif is_small and not entry.name.startswith(".") and os.access(entry.path, os.R_OK):
                 shutil.copy2(entry.path, staged)
                 budget -= 1
             else:
                 os.symlink(entry.path, os.path.join(staged, entry.name))
         exchange(staged, folder)
 
-    def _own_tree(self, folder: str, copies: bool) -> None:
-        """Detach a folder that is about to be removed or, with ``copies``, renamed."""
-        for path in (os.path.join(folder, name) for name in os.listdir(folder) if copies):
-            if self._is_borrowed(path):
-                self._own(path) if os.path.isdir(path) else self._copy(path)
-            if os.path.isdir(path) and not os.path.islink(path):
-                self._own_tree(path, copies)
-
     def _copy(self, path: str, is_empty: bool = False) -> None:
-        staged = os.path.join(self.trial, f"{MIRROR}-file")
-        Path(staged).write_bytes(b"") if is_empty or not os.path.isfile(path) else shutil.copy2(path, staged)
-        os.replace(staged, path)
+        """Make a file private, or a folder with everything in it."""
+        self._own(path)
+        if self._is_borrowed(path) and os.path.isfile(path):
+            staged = os.path.join(self.trial, f"{MIRROR}-file")
+            Path(staged).write_bytes(b"") if is_empty else shutil.copy2(path, staged)
+            os.replace(staged, path)
+        elif os.path.isdir(path) and not os.path.islink(path):
+            for name in os.listdir(path):
+                self._copy(os.path.join(path, name))
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:

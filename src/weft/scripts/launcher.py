@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from weft.clusters import under_torchrun
-from weft.config import Config, RunFolder
+from weft.config import Config
 from weft.driver import Interrupts, validation
 from weft.errors import ConfigError, Incompatible
 from weft.report.trackers import check_trackers
@@ -60,7 +60,7 @@ def launch(spec: ScriptSpec, hosts: str = "", checked_steps: int = 0, tolerance:
         raise ConfigError(f"--metric {plain[0]} has no effect, because logged metrics are always recorded. Add =REGEX.")
     folder = open_folder(request.run_dir, config)
     with folder.locked(), Interrupts() as interrupts, contextlib.ExitStack() as at_end:
-        at_end.callback(lambda: RunFolder.holds_run(folder.path) or folder.remove_if_unused())
+        at_end.callback(folder.remove_if_unused)
         resumes = bool(list_checkpoints(folder.checkpoints))
         if checked_steps and resumes:
             say("This run resumes from a checkpoint, so the equivalence check is not repeated.")

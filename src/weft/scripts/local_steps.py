@@ -46,7 +46,7 @@ class LocalTraining(Training):
         assert isinstance(pattern, LocalSGD | Gossip)
         self.exchange = exchange = periodic_exchange(replica)
         outer = exchange.outer if isinstance(exchange, Mixing) else exchange
-        self.outer_optimizer = outer and outer.optimizer
+        self.outer_optimizer = None if outer is None else outer.optimizer
         replica.step = self.lockstep.steps
         #: The exchange works on the change since its last round, so it has to know when weights are loaded.
         self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE

@@ -115,8 +115,8 @@ def watch_files(hook: Callable[[str, tuple[Any, ...]], None]) -> None:
         if hasattr(module, function.partition(".")[0]):
             Patches().before(module, function, announce)
 
-    for name, *place in NATIVE_WRITERS:
-        when_imported(name, functools.partial(patch, *place))
+    for name, function, position, keyword in NATIVE_WRITERS:
+        when_imported(name, functools.partial(patch, function, position, keyword))
     sys.addaudithook(hook)
 
 

@@ -133,7 +133,7 @@ class Recorder:
             self._send({"is_over": True})
             time.sleep(self.config.deadline_s)  # the launcher kills all workers
         seconds = report.compute_s + report.data_s + report.exchange_s + report.wait_s
-        self._spent.update({"steps": 1, "examples": report.examples, "seconds": seconds})  # type: ignore[arg-type]
+        self._spent.update({"steps": 1, "examples": report.examples, "seconds": seconds})
 
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()

@@ -116,6 +116,8 @@ class Rendezvous:
             return SoloLink()
         number = next(_links)
         link = self._join(Prefixed(self._store, str(number)), device, nbytes, messages)
+        if self.process.spec is not None and self.process.spec.bytes_per_s:
+            link.pace(self.process.spec.bytes_per_s)
         if self.process.seat is not None:
             link.traffic.on_call = recorder(f"link {number}", self.process.seat.note, lambda: self.step() + 1)
         return link

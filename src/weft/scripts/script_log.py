@@ -83,7 +83,7 @@ class ScriptLog(RunLog):
         # Weft cannot tell where an unmodified script resumes, so its steps continue the count.
         ticks = (e.step for e in read_events(folder.events) if e.kind == "ticks")
         self._offset = self.totals.step = max(ticks, default=0) if begin.start == "unknown" else 0
-        self.tell("plan", text=f"{begin.plan.task} x {begin.plan.pattern}")
+        self.tell("plan", text=f"{begin.plan.task} x {begin.plan.pattern}", is_attached=begin.start != "unknown")
         if is_again and begin.start != "checkpoint":
             reason = "the script had saved nothing" if begin.start == "over" else "the script was started again"
             self.tell("restarted", attempt=1, from_step=self._offset, lost_steps=0, reason=reason)

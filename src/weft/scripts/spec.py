@@ -10,6 +10,7 @@ import msgspec
 
 from weft.errors import ConfigError
 from weft.utils.safe_text import sanitize
+from weft.utils.shell_commands import assignments, weft_command
 
 DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
 
@@ -68,6 +69,8 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         budget: A limit on "seconds", "steps" or "examples", after which the launcher ends the script.
         outputs: A folder that receives the script's output files in place of the working directory.
         is_verified: Whether the script has passed the equivalence check.
+        is_apart: Whether the workers share a machine, but communicate as if each had its own.
+        bytes_per_s: A limit on the sending rate of Weft's links, or 0.
     """
 
     command: list[str]
@@ -83,12 +86,22 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     outputs: str = ""
     trial: TrialSettings | None = None
     is_verified: bool = False
+    is_apart: bool = False
+    bytes_per_s: float = 0.0
 
     # The supervisor fills in the rest.
     folder: str = ""  # the run folder, which the launcher has created and locked
     hosts: list[list[int]] = []  # the ranks on each host
-    is_apart: bool = False  # the workers share a machine, but communicate over a virtual network
     restart: int = 0
+
+    def launch_command(self, hosts: str = "") -> str:
+        """Return the `weft launch` command that runs the script with these settings."""
+        request = self.request
+        words = ["--hosts", hosts, *["--insecure"] * self.insecure] if hosts else ["--workers", str(self.workers)]
+        words += ["--threads", str(self.threads)] * bool(self.threads)
+        words += ["--pattern", str(request.pattern)] * (request.pattern not in (None, "allreduce"))
+        words += [word for each in assignments(request.options) for word in ("-o", each)]
+        return weft_command("launch", *words, *self.command)
 
     @property
     def target(self) -> str:

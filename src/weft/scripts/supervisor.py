@@ -172,8 +172,8 @@ def run_attempts(
         if failed is None:
             break
         log_failure(failed, log.folder, log)
-        history = {"restarts": spec.restarts, "restarted": restart, "stalled": ()}
-        if (decision := decide(failed.culprit, is_automatic=False, **history)).action == "end":
+        decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
+        if decision.action == "end":
             raise error_of(failed, attempt, log.folder, decision.reason)
         say(f"Restart {restart + 1} of {spec.restarts}, after the failure of {decision.reason}")
         log.hold_back()

@@ -21,6 +21,7 @@ from weft.driver.task_digest import code_of
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
+from weft.scripts.trials import is_script
 from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import Definition, Request
 from weft.tuning.importance import importance
@@ -29,6 +30,7 @@ from weft.tuning.request import arguments_of, flat_options, name_task
 from weft.tuning.resources import Resources, gpu_names
 from weft.tuning.results import Study
 from weft.tuning.runner import Runner
+from weft.tuning.script_search import check_takes_seed, define_script
 from weft.tuning.search import Search, common_failure
 from weft.tuning.space import check_none_accepted, parse_dimension
 from weft.tuning.storage import JOURNAL, LOCKS, Storage, is_url
@@ -45,6 +47,8 @@ def tune(
     task: Task | type[Task] | str | None = None,
     space: Mapping[str, Any] | None = None,
     *,
+    args: Sequence[str] | None = None,
+    metric: str | Sequence[str] = (),
     trials: int | None = None,
     goal: str | Sequence[str] = (),
     halving: bool | None = None,
@@ -75,10 +79,13 @@ def tune(
     ``weft.run``.
 
     Args:
-        task: A task name, a ``Task`` class, or an instance that stores its constructor arguments as attributes.
+        task: A task name, a ``Task`` class, an instance that stores its constructor arguments as attributes, or
+            the path of a script.
         space: The values to search, keyed by a task option, a pattern option, "pattern", "batch", "workers" or
             "partition". Each value is a list of choices, a range ``(low, high)`` or ``(low, high, "log")``, or a string
             in the syntax of `--space`.
+        args: The arguments of a script. Each searched value replaces ``{name}``, or is appended as ``--name VALUE``.
+        metric: The metrics to read from a script's output, in the syntax of ``--metric``.
         trials: The total number of trials in the study. Defaults to 20.
         goal: One or more of the task's metrics, "seconds" and "bytes". Defaults to the task's main metric.
         halving: Whether to prune poor trials early. Defaults to True if the space has at least 8 points.
@@ -109,7 +116,13 @@ def tune(
     counts = _checked_counts(trials, seeds, parallel, show)
     if isinstance(pattern, Pattern):
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
-    name, options, task_class = name_task(task, task_options or {})
+    metrics = [metric] if isinstance(metric, str) else list(metric)
+    if of_script := is_script(task, args) if task is not None else False:
+        name, options, task_class = os.path.abspath(str(task)), flat_options(task_options or {}) or None, None
+    elif metrics and task is not None:
+        raise ConfigError("--metric applies only to scripts. For a task, choose the metric with --goal.")
+    else:
+        name, options, task_class = name_task(task, task_options or {})
     dimensions = [parse_dimension(*each) for each in (space or {}).items()]
     request = Request(
         task=name,
@@ -119,10 +132,16 @@ def tune(
         space={each.name: str(each) for each in dimensions},
         goal=[each.strip() for each in (goal.split(",") if isinstance(goal, str) else goal)],
         halving=halving,
+        arguments=[str(word) for word in args or ()] if of_script else None,
+        metrics=metrics,
     )
     with _quiet_optuna(), interrupts or Interrupts() as signals, _runners() as runners:
         storage, definition = _open(request, str(study or ""), run_dir, show)
-        if definition is None:
+        if counts.get("seeds", 1) > 1:
+            check_takes_seed(definition.request if definition else request, "--seeds")
+        if definition is None and of_script:
+            definition = define_script(request, dimensions, watcher or Watcher(), signals)
+        elif definition is None:
             definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
             check_none_accepted(definition.space, space or {})
         if not show:
@@ -169,7 +188,7 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
         )
     else:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-        path = Path(study or run_dir or f"runs/tune-{request.task.rpartition(':')[2]}-{when}").absolute()
+        path = Path(study or run_dir or f"runs/tune-{Path(request.task.rpartition(':')[2]).stem}-{when}").absolute()
         storage = Storage(path.parent if path.name == JOURNAL else path)
     if (definition := storage.definition()) is not None:
         request.check_same(definition.request, storage.shown)
@@ -197,7 +216,7 @@ def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[s
     ``own`` is saved only if the study has no definition yet. ``counts`` overrides the saved numbers of trials and
     seeds. Raise ConfigError if the request or the task's code differs from the saved study.
     """
-    code = code_of(own.request.task)
+    code = code_of(own.request.task, own.request.arguments is not None)
     with storage.locked():
         saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))
         request.check_same(saved.request, storage.shown)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -11,6 +12,9 @@ from weft.config import Config
 from weft.driver.request import make_config
 from weft.errors import ConfigError
 from weft.patterns.registry import PATTERNS
+from weft.scripts.launcher import check_script
+from weft.scripts.spec import Request as ScriptRequest
+from weft.scripts.spec import ScriptSpec
 from weft.settings.options import construct, parse_assignments
 from weft.settings.run_settings import DEFAULTS
 from weft.tuning.goals import Goal
@@ -19,12 +23,14 @@ from weft.utils.shell_commands import weft_command
 
 FORMAT = 1
 DEFAULT_PATTERN = "allreduce"
+SEED = "{seed}"  # in a script's arguments, it stands for the trial's seed
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The user's arguments in command-line form. Empty fields were not specified.
 
-    ``settings`` holds the run settings that all trials share, including the pattern.
+    ``settings`` holds the run settings that all trials share, including the pattern. ``arguments`` is None unless
+    ``task`` is a script.
     """
 
     task: str = ""
@@ -34,6 +40,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     space: dict[str, str] = {}
     goal: list[str] = []
     halving: bool | None = None
+    arguments: list[str] | None = None
+    metrics: list[str] = []
 
     def check_same(self, saved: Request, study: str) -> None:
         """Raise ConfigError if this request conflicts with the saved one. Omitted arguments never conflict."""
@@ -60,7 +68,7 @@ def _assignments(options: Mapping[str, Any]) -> list[str]:
 
 
 class RunArguments(NamedTuple):
-    """The `weft run` arguments of one trial.
+    """The `weft run` or `weft launch` arguments of one trial.
 
     The trial's config and the command that is shown to the user are both built from these, so the two always match.
     """
@@ -69,8 +77,36 @@ class RunArguments(NamedTuple):
     task_options: list[str]
     pattern_options: list[str]
     settings: dict[str, Any]
+    request: Request = Request()
+
+    def script(self) -> ScriptSpec:
+        """Return the settings of a script's trial.
+
+        Each searched value replaces ``{name}`` in the script's arguments. Otherwise it is appended as ``--name VALUE``.
+        """
+        words, settings = list(self.request.arguments or ()), self.settings
+        for name, _, value in (each.partition("=") for each in self.task_options):
+            if any(f"{{{name}}}" in word for word in words):
+                words = [word.replace(f"{{{name}}}", value) for word in words]
+            else:
+                flag = name if name.startswith("-") else f"--{name}"
+                words += [f"{flag}={value}"] if value.startswith("-") else [flag, value]
+        options = dict(parse_assignments(self.pattern_options, "pattern"))
+        return ScriptSpec(
+            command=[self.task, *(word.replace(SEED, str(settings.get("seed", 0))) for word in words)],
+            request=ScriptRequest(
+                pattern=settings.get("pattern", DEFAULT_PATTERN), options=options, deadline_s=settings.get("deadline_s")
+            ),
+            workers=settings["workers"],
+            threads=settings["threads"],
+            metrics=self.request.metrics,
+        )
 
     def command(self) -> str:
+        if self.request.arguments is not None:
+            script = self.script()
+            path = min(self.task, os.path.relpath(self.task), key=len)
+            return msgspec.structs.replace(script, command=[path, *script.command[1:]]).launch_command()
         words = [("-t", each) for each in self.task_options]
         words += [(f"--{name.removesuffix('_s')}", str(value)) for name, value in self.settings.items()]
         words += [("-o", each) for each in self.pattern_options]
@@ -81,6 +117,9 @@ class RunArguments(NamedTuple):
 
         Pass ``task_class`` if the user gave the task as a class or an instance, and None if the user gave its name.
         """
+        if self.request.arguments is not None:
+            script = self.script()
+            return msgspec.structs.replace(check_script(script), threads=self.settings["threads"])
         task: Any = self.task
         options = parse_assignments(self.task_options, "task")
         if task_class is not None:
@@ -135,4 +174,5 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             _assignments((request.task_options or {}) | drawn("task")),
             _assignments(fixed | drawn("pattern")),
             settings,
+            request,
         )

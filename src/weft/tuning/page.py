@@ -6,6 +6,7 @@ from weft.config import REPORT, RunFolder, write_atomically
 from weft.errors import RunFolderError, remedy_for
 from weft.report.html import render
 from weft.report.html_elements import html_table
+from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.tuning import pictures, table
 from weft.tuning.results import PAGE, Study
@@ -13,8 +14,18 @@ from weft.tuning.results import PAGE, Study
 
 def write_page(study: Study) -> None:
     """Write study.html, and a run report for each trial on the Pareto front that does not have one yet."""
+    is_script = study.definition.request.arguments is not None
+    winners = [
+        (words, Redaction(command).settings if is_script else command) for words, command in table.winners(study)
+    ]
     page = render_template(
-        "weft.tuning", "study.html.j2", study=study, pictures=pictures, table=table, html_table=html_table
+        "weft.tuning",
+        "study.html.j2",
+        study=study,
+        winners=winners,
+        pictures=pictures,
+        table=table,
+        html_table=html_table,
     )
     try:
         for folder in map(study.run_dir, study.front):

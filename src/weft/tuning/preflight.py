@@ -31,7 +31,7 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     """
     searched = next((each.choices for each in space if each.name == "pattern"), ())
     patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
-    _check_patterns(request, patterns)
+    check_patterns(request, patterns)
     if task_class is not None:
         of_task = option_types(task_class)
     else:
@@ -39,12 +39,10 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
             session, Silent(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
         )
     space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
-    _check_not_fixed(request, space)
-    exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
-    exchanges = exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space)
+    check_not_fixed(request, space)
     # With few candidates, halving saves little and may prune the one that would end best.
     halving = grid(space, BRACKET - 1) is None if request.halving is None else request.halving
-    settings = {"workers": 2 if exchanges else 1} | request.settings
+    settings = {"workers": default_workers(request, space, patterns)} | request.settings
     request = msgspec.structs.replace(
         request, settings=settings, task_options=request.task_options or {}, halving=halving
     )
@@ -55,7 +53,13 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     return msgspec.structs.replace(definition, request=request, goals=goals)
 
 
-def _check_patterns(request: Request, patterns: Sequence[str]) -> None:
+def default_workers(request: Request, space: Sequence[Dimension], patterns: Sequence[str]) -> int:
+    """Return 2 if the study concerns communication, and 1 otherwise."""
+    exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
+    return 2 if exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space) else 1
+
+
+def check_patterns(request: Request, patterns: Sequence[str]) -> None:
     for name in patterns:
         if name not in PATTERNS:
             raise UnknownName.of("pattern", name, PATTERNS)
@@ -64,7 +68,7 @@ def _check_patterns(request: Request, patterns: Sequence[str]) -> None:
         raise UnknownName.of(f"option of {' or '.join(patterns)}:", option, sorted(known))
 
 
-def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
+def check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
     fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
     for each in space:
         if each.option in fixed[each.owner]:
@@ -77,7 +81,7 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
             raise ConfigError(f"--space {each.name}={each} is invalid. Use integers.")
 
 
-def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
+def points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
     """Yield a few points of the search space to validate, each containing the values in ``fixed``.
 
     Every other setting takes one of its choices, or one end of its range.
@@ -101,7 +105,7 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
     for dimension in definition.space:
         for value in dimension.extremes:
             tasks, errors = list[TaskRef](), list[ConfigError]()
-            for point in _points(definition.space, {dimension.name: value}):
+            for point in points(definition.space, {dimension.name: value}):
                 try:
                     tasks.append(definition.arguments(point).config(task_class).task)
                 except ConfigError as error:
@@ -119,7 +123,7 @@ def _metrics(definition: Definition, task_class: type | None, session: Session) 
     The metrics are found by planning a run with the first combination of hyperparameters that works.
     """
     errors: list[WeftError] = []
-    for point in _points(definition.space, {}):
+    for point in points(definition.space, {}):
         try:
             return prepare(definition.arguments(point).config(task_class), session, Silent(), None).plan.metric_goals
         except (ConfigError, TaskError, DataError) as error:

@@ -40,6 +40,7 @@ class Runner:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "trials")
+        self.call = self._thread.submit  # for work that starts its own processes
         self._session: ProcessSession | None = None
         self.gpus: tuple[str, ...] = ()
 

@@ -37,6 +37,7 @@ from weft.tuning.resources import Allocation, Resources
 from weft.tuning.results import Trial, trial_folder
 from weft.tuning.runner import Outcome, Runner, train
 from weft.tuning.sampling import propose
+from weft.tuning.script_search import train_script
 from weft.tuning.space import grid
 from weft.tuning.storage import Storage
 from weft.tuning.watcher import Watcher
@@ -251,7 +252,7 @@ class Search:
     def _start(self, trial: Trial, taken: Sequence[Allocation]) -> bool:
         """Start ``trial``, or mark it as failed if its settings are invalid. Return False if it has to wait."""
         try:
-            config = self.definition.arguments(trial.params, trial.repeat).config(self.task_class)
+            config = (arguments := self.definition.arguments(trial.params, trial.repeat)).config(self.task_class)
         except ConfigError as error:  # an incompatible combination of values
             self._record_error(trial, error)
             self._save(trial)
@@ -263,9 +264,13 @@ class Search:
         self._save(trial)
         interrupts = Interrupts(pause_at=halving.next_pause(trial) if self.definition.request.halving else None)
         observer = Progress(partial(self.progress.__setitem__, trial.number), self.warnings)
-        work = partial(train, config, trial_folder(self.storage.folder, trial.number), observer, interrupts)
-        runner = self._free_runner(allocation)
-        self.running[trial.number] = Running(lock, runner, allocation, interrupts, runner.submit(work, allocation.gpus))
+        path, runner = trial_folder(self.storage.folder, trial.number), self._free_runner(allocation)
+        if self.definition.request.arguments is None:
+            future = runner.submit(partial(train, config, path, observer, interrupts), allocation.gpus)
+        else:
+            goals = [goal.metric for goal in self.definition.goals]
+            future = runner.call(train_script, arguments.script(), goals, allocation.gpus, path, observer, interrupts)
+        self.running[trial.number] = Running(lock, runner, allocation, interrupts, future)
         return True
 
     def _free_runner(self, allocation: Allocation) -> Runner:

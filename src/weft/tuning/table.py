@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import statistics
 from collections import Counter
 
@@ -25,7 +26,7 @@ def format_params(trial: Trial) -> str:
 def title(study: Study) -> str:
     states = Counter(trial.state for trial in study.searched)
     counts = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "no trials yet"
-    return f"{study.definition.request.task.rpartition(':')[2]}: {counts}"
+    return f"{re.split('[:/]', study.definition.request.task)[-1]}: {counts}"
 
 
 def columns(study: Study) -> list[str]:

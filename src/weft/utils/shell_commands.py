@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Mapping
+from typing import Any
 
 from weft.utils.safe_text import hide_option, hide_passwords
 
@@ -16,6 +18,15 @@ def weft_command(*words: str | os.PathLike[str]) -> str:
 def join_command(address: str, key: str) -> str:
     """Return the command that joins a run. ``key`` is the run's key file, or "" if it has none."""
     return weft_command("join", address, *(("--key", key) if key else ()))
+
+
+def assignments(options: Mapping[str, Any], prefix: str = "") -> list[str]:
+    """Return nested options in the syntax of ``-o``, as in ["outer=diloco", "outer.lr=0.5"]."""
+    found = list[str]()
+    for name, value in options.items():
+        path = f"{prefix}{name}".removesuffix(".kind")
+        found += assignments(value, f"{path}.") if isinstance(value, Mapping) else [f"{path}={value}"]
+    return found
 
 
 def as_argument(word: str | os.PathLike[str]) -> str:

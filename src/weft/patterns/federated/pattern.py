@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from weft.events import Event
     from weft.task import Task
 
+WANTED_ROUNDS, MIN_SAMPLE = 75, 2  # what the suggested options aim for, and their fewest clients per round
 MIN_VECTORIZED_CLIENTS = 2000  # tracing the loss takes about as long as training this many clients sequentially
 STACK_BYTES = 256 << 20  # the memory budget for the parameters and activations of vectorized clients
 IN_MEMORY_BYTES = 1 << 30  # client state beyond this size per worker is stored in a file
@@ -448,14 +449,13 @@ class FederatedResolver(OptionResolver[Federated]):
         )
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
-        pattern = self.pattern
-        if pattern.workload.total_updates(facts, config) >= ROUNDS:
+        """Sample fewer clients if the run has few rounds, because progress depends mostly on the number of rounds."""
+        pattern, clients = self.pattern, len(facts.federated.client_examples)
+        if (rounds := pattern.workload.total_updates(facts, config)) >= WANTED_ROUNDS:
             return {}
-        sample, batches = (
-            min(pattern.drawn(len(facts.federated.client_examples)), ROUNDS),
-            config.total_steps(facts.train_examples),
-        )
-        drawn: dict[str, Any] = {"sample": sample} if sample < len(facts.federated.client_examples) else {}
+        batches, most = config.total_steps(facts.train_examples), pattern.drawn(clients)
+        sample = min(most, max(MIN_SAMPLE, config.workers, most * rounds // WANTED_ROUNDS))
+        drawn: dict[str, Any] = {"sample": sample} if sample < clients else {}
         shorter = replace(pattern, **drawn)
         if shorter.workload.total_updates(facts, config) >= ROUNDS:
             return drawn

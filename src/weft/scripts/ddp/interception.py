@@ -14,6 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch._C._distributed_c10d import TCPStore
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import dataloader
@@ -42,7 +44,7 @@ def prepare_process_groups(listener: Any, deadline_s: float | None, is_allowed: 
     if listener is not None:
         address, port = listener.getsockname()[:2]
         options = {"wait_for_workers": False, "multi_tenant": True, "master_listen_fd": listener.detach()}
-        _stores.append(dist.TCPStore(address, port, is_master=True, **options))
+        _stores.append(TCPStore(address, port, is_master=True, **options))
 
     def init_process_group(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not is_allowed:
@@ -61,7 +63,7 @@ def prepare_process_groups(listener: Any, deadline_s: float | None, is_allowed: 
 
 def eager(call: Callable[..., Any]) -> Callable[..., Any]:
     """Keep ``torch.compile`` from tracing ``call``. Unlike ``torch.compiler.disable``, this imports nothing yet."""
-    return torch._disable_dynamo(lambda *args, **kwargs: call(*args, **kwargs))
+    return _disable_dynamo(lambda *args, **kwargs: call(*args, **kwargs))
 
 
 def intercept(process: Process) -> None:

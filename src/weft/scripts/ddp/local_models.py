@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 
 import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.comm.link import Link
@@ -172,7 +173,7 @@ class Meetings:
                 torch.inference_mode(False),
                 torch.no_grad(),
                 torch.autocast(parameters[0].device.type, enabled=False),
-                torch.autograd._unsafe_preserve_version_counter(parameters),
+                _unsafe_preserve_version_counter(parameters),
             ):
                 yield
         finally:

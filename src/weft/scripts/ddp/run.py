@@ -269,7 +269,7 @@ def inputs_of_call() -> Any:
 
 def parameters_as_module(optimizer: Optimizer) -> nn.Module:
     module = nn.Module()
-    module._parameters.update({str(number): p for number, p in enumerate(parameters_of(optimizer))})  # type: ignore[misc]
+    module._parameters.update({str(number): p for number, p in enumerate(parameters_of(optimizer))})
     return module
 
 

@@ -1,0 +1,169 @@
+"""The trials of a task: planning each entry, converting a budget to steps, and training."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from weft.comparison.entries import BASELINE, Entry
+from weft.comparison.folder import is_done
+from weft.comparison.forecast import predict
+from weft.comparison.goal import goal_from_target
+from weft.comparison.length import misses_budget, steps_of, steps_within
+from weft.comparison.local import ThisMachine
+from weft.comparison.results import Prediction, Row
+from weft.comparison.time_limit import TimeLimit, was_stopped
+from weft.comparison.trials import Request, Trials, Watcher
+from weft.config import RunFolder
+from weft.driver import Interrupts
+from weft.driver.planning.prepare import Prepared
+from weft.patterns import registry
+from weft.patterns.base import describe_failure
+from weft.patterns.training.compression_plan import TOO_SMALL
+from weft.plan import Plan
+from weft.report.formatting import format_seconds
+from weft.report.measurement import Goal, Trial, trial_of
+from weft.report.progress import Progress
+from weft.utils.shell_commands import assignments, weft_command
+
+#: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
+#: ``MAX_EVAL_FRACTION`` of the training time.
+EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.15
+FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
+
+
+class TaskTrials(Trials):
+    def __init__(
+        self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
+    ) -> None:
+        super().__init__(asked, place.network, place.hosts, folder, watcher, interrupts)
+        self.place = place
+        self.common = {name: value for name, value in asked.settings.items() if name not in ("seconds", "examples")}
+        self.steps: dict[str, int] = {}  # steps per run for each entry, if the budget is in seconds
+        self.prepared: dict[str, Prepared] = {}  # by entry
+
+    def make_plans(self) -> None:
+        super().make_plans()
+        for text, prepared in self.prepared.items():
+            self.warnings += [f"{text}: {TOO_SMALL}." for note in prepared.plan.notes if TOO_SMALL in note][:1]
+        if self.asked.target is not None:
+            goal_from_target(self.asked.target, self.metrics)
+
+    def plan(self, entry: Entry) -> Entry:
+        if entry.text == BASELINE and (threads := self.place.threads_alone(self.common.get("threads", 1))) > 1:
+            entry = entry._replace(options={"threads": threads})
+        found = self._prepare(entry)
+        if "examples" in self.asked.settings and "steps" not in self.common:  # planning has fixed the batch size
+            self.common["steps"] = steps_of(self.asked.settings["examples"], found.config.batch)
+            found = self._prepare(entry)
+        if (fitting := found.plan.fitting) and not entry.options:
+            found = self._prepare(entry := entry._replace(options={name: str(x) for name, x in fitting.items()}))
+        self.prepared[entry.text] = found
+        return entry
+
+    def _prepare(self, entry: Entry) -> Prepared:
+        return self.place.plan(entry.pattern, *self._arguments(entry))
+
+    def _arguments(self, entry: Entry, **more: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the pattern options and the settings of the entry's runs."""
+        settings = self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {}) | more
+        return ({}, settings | entry.options | {"workers": 1}) if entry.text == BASELINE else (entry.options, settings)
+
+    def is_useful(self, entry: Entry) -> bool:
+        return not any(TOO_SMALL in note for note in self.prepared[entry.text].plan.notes)
+
+    @property
+    def metrics(self) -> dict[str, str]:
+        return next(iter(self.prepared.values())).plan.metric_goals if self.prepared else {}
+
+    def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+        if "seconds" in self.asked.settings and entry.text not in self.steps:
+            self.find_length(entry, path)
+        if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
+            arguments = self._arguments(entry, save_every=0, eval_every=eval_every(self.prepared[entry.text].plan))
+            with TimeLimit(should_stop, self.interrupts, self.on_progress, self.warnings) as watch:
+                self.place.run(entry.pattern, *arguments, path, watch, self.interrupts)
+        return trial_of(RunFolder.open(path))
+
+    def find_length(self, entry: Entry, first: Path) -> None:
+        """Choose the number of steps that makes a run of ``entry`` last as long as the time budget.
+
+        ``first`` is the folder of the entry's first run. If that run has already finished, its step count is reused.
+        """
+        if not (is_done(first) and (steps := RunFolder.open(first).config().steps)):
+            seconds, period = self.asked.settings["seconds"], self.prepared[entry.text].plan.period
+            steps = steps_within(seconds, period, lambda steps: self.time_short_run(entry, steps))
+        self.steps[entry.text] = steps
+        self.prepared[entry.text] = self._prepare(entry)
+
+    def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
+        """Time a short run and delete its run folder."""
+        path, arguments = self.folder / "trying", self._arguments(entry, epochs=None, steps=steps, save_every=0)
+        try:
+            (place or self.place).run(entry.pattern, *arguments, path, Progress(), self.interrupts)
+            return trial_of(RunFolder.open(path))
+        finally:
+            shutil.rmtree(path, ignore_errors=True)
+
+    def command(self, entry: Entry) -> str:
+        config = self.prepared[entry.text].config
+        if not config.task.target:
+            return ""
+        options, settings = self._arguments(entry)
+        if {"seconds", "examples"} & self.asked.settings.keys():  # a budget for the comparison only
+            del settings["steps"]
+        words = [word for each in assignments(self.asked.task_options) for word in ("-t", each)]
+        if entry.text != BASELINE:
+            words += ["--hosts", self.hosts] if self.hosts else ["--workers", str(self.asked.workers)]
+            words += ["--insecure"] * config.insecure + ["--pattern", entry.pattern]
+        words += [word for each in assignments(options) for word in ("-o", each)]
+        words += [word for name, x in settings.items() for word in (f"--{name.removesuffix('_s')}", str(x))]
+        return weft_command("run", self.asked.task, *words)
+
+    def fate(self, entry: Entry) -> str:
+        if entry.text not in self.prepared or entry.text == BASELINE:
+            return ""
+        return describe_failure(registry.build(entry.pattern, entry.options), self.asked.workers)
+
+    def predictions(self, rows: Sequence[Row], goal: Goal) -> list[Prediction]:
+        return predict(rows, self.prepared, goal)
+
+    def missed_budget(self, rows: Sequence[Row]) -> list[str]:
+        """Return a warning if any entry trained much longer or shorter than the budget in seconds."""
+        if (seconds := self.asked.settings.get("seconds")) is None:
+            return []
+        took = {row.entry: row.spread("seconds").middle for row in rows if row.trials}
+        off = [f"{entry} trained for {format_seconds(s)}" for entry, s in took.items() if misses_budget(s, seconds)]
+        if not off:
+            return []
+        return [
+            f"The budget was {format_seconds(seconds)}, but {', '.join(off)}. "
+            "Either the machine's speed changed, or the steps are too long for this budget."
+        ]
+
+    def budget(self) -> str:
+        found = next(iter(self.prepared.values()), None)
+        if "seconds" in self.asked.settings:
+            return f"about {format_seconds(self.asked.settings['seconds'])} of training"
+        return describe_budget(found.plan) if found else ""
+
+
+def eval_every(plan: Plan) -> int:
+    """Return the number of steps between evaluations.
+
+    Unless the config already sets the interval, it is a multiple of the pattern's synchronization period. The replicas
+    are in sync at those steps, so evaluating needs no extra communication.
+    """
+    if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
+        return int(every)
+    paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
+    number = min(EVALUATIONS, max(MIN_EVALUATIONS, paid))
+    return max(1, round(plan.steps / number / plan.period)) * plan.period
+
+
+def describe_budget(plan: Plan) -> str:
+    if plan.epochs is None or plan.epochs < 1:
+        return f"{plan.steps * plan.batch:,} examples"
+    return f"{plan.epochs:.3g} epochs"
