@@ -182,6 +182,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
         args[0] = weft.run("keyboard", steps=1, cluster="inprocess").run_dir
     args = [re.sub(r"^size=\w+$", "size=tiny" if verb in ("compare", "tune") else "size=small", arg) for arg in args]
     args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # where pages say that this machine is
+    args = [arg.replace("/mnt/backup/run", f"backup-{verb}") for arg in args]
     if verb == "key":
         (workplace / args[0]).unlink()
     if "pipeline" in args and "codelm" in args:
@@ -203,8 +204,8 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "export":
         args = [*[{"300": "2"}.get(arg, arg) for arg in args], "--force"]
     if verb == "resume":
-        shutil.rmtree(workplace / "RUN")
-        shutil.copytree(workplace / "unfinished", workplace / "RUN")
+        shutil.rmtree(workplace / args[0], ignore_errors=True)
+        shutil.copytree(workplace / "unfinished", workplace / args[0])
     if verb in CLUSTER_COMMANDS and "--cluster" not in args:
         args += ["--cluster", "inprocess" if runs_in_threads(page, command) else "local"]
     done = weft_command(verb, *map(str, args))

@@ -85,7 +85,7 @@ def test_a_host_with_another_version_of_an_imported_module_is_rejected(hosts):
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts
-@pytest.mark.parametrize(("last", "status"), [(0, 0), (1, 1)])
+@pytest.mark.parametrize(("last", "status"), [(0, 0), (1, 2)])
 def test_shards_are_compared_by_content(hosts, last, status):
     a, b, _ = hosts
     a.path("task.py").write_text(TASK.read_text() + ON_SHARDS)
