@@ -175,7 +175,9 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_command(workplace: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
-    if program != "weft" or verb == "launch":
+    if "--" in args:  # a comparison or study of a script
+        command = command.replace(" -- ", " --steps 3 --rounds 1 -- " if verb == "compare" else " --trials 2 -- ")
+    if program != "weft" or verb == "launch" or "--" in args:
         run_in_shell(command.replace("examples/", f"{shlex.quote(str(ROOT))}/examples/"))
         return
     if verb == "suggest":
@@ -273,8 +275,10 @@ class Fragments(weft.Task):
 
 
 def python_blocks() -> list[Any]:
-    """Two pages have files, which other tests here run."""
-    found = [b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "scripts.md")]
+    """Three pages have files or parts of scripts, which other tests run."""
+    found = [
+        b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "attach.md", "scripts.md")
+    ]
     return [
         pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|tune)\(", block.text))))
         for block in found

@@ -1,4 +1,4 @@
-"""The three scripts of docs/scripts.md: the page shows all that has changed in them, and they train as before."""
+"""The three scripts of docs/attach.md: the page shows all that has changed in them, and they train as before."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def trained(name: str, when: str, arguments: str, dtype: torch.dtype = torch.flo
 def test_the_page_shows_all_changes(number: int, name: str) -> None:
     before, after = ([*filter(None, path_of(name, when).read_text().splitlines())] for when in ("before", "after"))
     changed = [line for line in list(difflib.unified_diff(before, after))[2:] if line[0] in "+-"]
-    shown = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / "scripts.md").read_text(), re.DOTALL)[number].splitlines()
+    shown = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / "attach.md").read_text(), re.DOTALL)[number].splitlines()
     assert [line for line in shown if line[0] in "+-"] == changed
     assert all(sum(line[0] == sign for line in changed) <= 6 for sign in "+-")
 

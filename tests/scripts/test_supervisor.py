@@ -108,7 +108,7 @@ def test_a_hang_names_the_rank_and_its_line(tmp_path, then):
     done = launch(tmp_path, f"(rank, step) == (1, 2) and time.sleep(600){then}", "--deadline", "20")
     assert done.returncode == 1
     page = (tmp_path / "run" / "hang.txt").read_text()
-    assert f"Worker 1 is at {tmp_path}/train.py:13" in page
+    assert f"Worker 1 is at {tmp_path}/train.py:14" in page
     assert "time.sleep(600)" in done.stderr
 
 

@@ -28,4 +28,4 @@ def trial(*evaluations: Evaluation, bytes_per_worker: float = 1000.0, waiting: f
 
 
 def row(entry: str, *trials: Trial) -> Row:
-    return Row(entry=entry, pattern=entry, trials=list(trials))
+    return Row(entry=entry, pattern=entry, trials=list(trials), if_one_dies="the run restarts")

@@ -137,7 +137,7 @@ class UnpreparedSteps:
             raise Incompatible(
                 f"The script trains with the {self.TRAINERS[package]} of {package}. Weft cannot distribute its "
                 "loop, so every worker would train separately on the full dataset. Write the loop in the script and "
-                "call run.prepare (see docs/scripts.md), or remove weft.attach() and start the script with torchrun."
+                "call run.prepare (see docs/attach.md), or remove weft.attach() and start the script with torchrun."
             )
         if self.warns:
             self.warns = False

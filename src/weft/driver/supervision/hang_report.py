@@ -29,7 +29,7 @@ STATES = {
     "Z": "terminated",
 }
 _FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+),? in (?P<name>.+)$')
-_OWN = str(PACKAGE / "runtime" / "main.py")  # the entry point of every process
+_OWN = (str(PACKAGE / "runtime" / "main.py"), str(PACKAGE / "scripts" / "worker.py"))  # the entry points
 _LIBRARIES = ("<frozen", "site-packages/", "dist-packages/", sysconfig.get_path("stdlib") + "/")
 
 
@@ -69,10 +69,10 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
             threads[-1].append(Frame(found["file"], int(found["line"]), found["name"]))
         elif line.startswith(("Thread ", "Current thread ", "Stack ")):
             threads.append([])
-    frames = next((t for t in threads if any(f.file == _OWN for f in t)), threads[-1])
+    frames = next((t for t in threads if any(f.file in _OWN for f in t)), threads[-1])
     if not innermost_first:
         frames = frames[::-1]
-    ends = [k for k, f in enumerate(frames) if f.file == _OWN]  # frames outside the entry point are not informative
+    ends = [k for k, f in enumerate(frames) if f.file in _OWN]  # frames outside the entry point are not informative
     return frames[: ends[-1] + 1] if ends else frames
 
 
