@@ -167,7 +167,7 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             patch.setenv(name, value)
         job = {"cluster": "inprocess", "workers": 2, "steps": 4, "save_every": 2, "restarts": 0}
         with pytest.raises(weft.MemberFailed):
-            weft.run("digits-mlp", **job, run_dir=place / "unfinished", faults=[raise_error(rank=1, step=3)])
+            weft.run("digits-mlp", **job, run_dir=place / "unfinished", faults=[raise_error(rank=1, step=4)])
         weft.run("digits-mlp", **job, run_dir=place / "RUN")
         yield place
 
