@@ -70,6 +70,16 @@ CASES = {
         {"rounds": (3, 6, 7)},
     ),
     "wrapped again": ({"after": "if step == 2: model = DDP(net)"}, {"rounds": (2, 5, 7)}),
+    "rank 0 loads and broadcasts": (
+        {
+            "after": """
+            if step == 4:
+                rank or net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})
+                for p in net.parameters(): dist.broadcast(p.data, 0)
+            """
+        },
+        {"rounds": (3, 4, 7), "halves": [4]},
+    ),
     "diloco": ({}, {"rounds": (3, 6, 7), "outer": DILOCO}),
     "diloco after a load": (
         {"after": "if step == 4: net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})"},

@@ -130,16 +130,16 @@ class Meetings:
         """Wait until the other workers can follow this one, and average the models that any of them asks for."""
         models = self.models
         while self.is_open and not self.is_busy:
-            rows = torch.zeros(self.link.world, 2 + len(models), dtype=torch.float32, device="cpu")
+            rows = torch.zeros(self.link.world, 2 + 2 * len(models), dtype=torch.float32, device="cpu")
             rows.numpy()[self.link.rank] = (
                 reason,
                 models.index(model) if model else -1,
-                *(m.has_stepped for m in models),
+                *(flag for m in models for flag in (m.has_stepped, m.is_loaded)),
             )
             self.link.all_reduce([rows])
-            reasons, numbers, *stepped = rows.T.tolist()
-            for each, flags in zip(models, stepped, strict=True):
-                each.has_stepped, each.has_step = False, each.has_step or any(flags)
+            reasons, numbers, *flags = rows.T.tolist()
+            for each, stepped, loaded in zip(models, flags[::2], flags[1::2], strict=True):
+                each.has_stepped, each.has_step, each.is_loaded = False, each.has_step or any(stepped), any(loaded)
             wanted = {int(number) for why, number in zip(reasons, numbers) if why == Reason.USE}
             is_unanimous = len({*zip(reasons, numbers)}) == 1
             if Reason.LEAVE in reasons or not (wanted or is_unanimous):
