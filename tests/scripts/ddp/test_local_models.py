@@ -80,6 +80,10 @@ CASES = {
         },
         {"rounds": (3, 4, 7), "halves": [4]},
     ),
+    "the model inside torch.compile is evaluated": (
+        {"wrap": "DDP(torch.compile(net, backend='eager'))", "result": "dict(net.eval().named_parameters())"},
+        {"rounds": (3, 6, 7)},
+    ),
     "diloco": ({}, {"rounds": (3, 6, 7), "outer": DILOCO}),
     "diloco after a load": (
         {"after": "if step == 4: net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})"},

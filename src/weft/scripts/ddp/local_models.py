@@ -71,7 +71,7 @@ class LocalModel(Reducer):
             )
         ddp.forward_sync_buffers = False  # they are averaged with the parameters
         self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
-        self.root = id(ddp.module)
+        self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
         self.parameters = {id(p) for p in self.replica.params.values()}
 

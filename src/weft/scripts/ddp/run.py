@@ -221,7 +221,7 @@ class DDPRun:
         """Called before the script calls ``eval``, or reads or replaces the weights of any module."""
         self.clock.pause()
         for model in self.meetings.models if self.meetings is not None and not self.finished else ():
-            if id(module) == model.root or (method != "train" and id(module) in model.modules):
+            if id(module) in model.roots or (method != "train" and id(module) in model.modules):
                 assert self.meetings is not None
                 self.meetings.before_use(model)
                 model.is_loaded |= method == "load_state_dict"
