@@ -141,6 +141,7 @@ ZERO = "__import__('torch.distributed.optim').distributed.optim.ZeroRedundancyOp
     [
         ("localsgd every=epoch", {}, "every=epoch is not supported"),
         ("gossip rule=tracking", {}, "rule=tracking is not supported"),
+        ("localsgd", {"step": "for p in net.parameters(): p.data -= 0.05 * p.grad"}, "by hand"),
         ("sharded", {}, "weft.attach"),
         ("localsgd", {"optimizer": ZERO}, "ZeroRedundancyOptimizer"),
     ],

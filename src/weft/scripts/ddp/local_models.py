@@ -23,6 +23,7 @@ from weft.comm.link import Link
 from weft.errors import Incompatible
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.reducer import Reducer
+from weft.scripts.local_batches import checksum_of_samples
 from weft.scripts.local_steps import periodic_exchange
 from weft.scripts.recorder import Recorder
 
@@ -74,6 +75,19 @@ class LocalModel(Reducer):
         self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
         self.parameters = {id(p) for p in self.replica.params.values()}
+        self._untrained = set[float]()  # checksums of the parameters before the first optimizer step
+
+    def reduce(self) -> None:
+        super().reduce()
+        if self.replica.step or self.differs:
+            return
+        renormed = {id(each.weight) for each in self.replica.model.modules() if getattr(each, "max_norm", None)}
+        self._untrained.add(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
+        if len(self._untrained) > 2:  # one change may be an initialization
+            raise Incompatible(
+                "The script updates its parameters by hand or from master copies, so Weft cannot average the workers' "
+                "models. Pass the model's own parameters to a torch.optim optimizer, or use --pattern allreduce."
+            )
 
     @property
     def differs(self) -> bool:
