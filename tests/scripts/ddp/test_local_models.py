@@ -49,6 +49,10 @@ CASES = {
     "only rank 0 saves": ({"result": ON_RANK_0}, {"rounds": (3, 6, 7)}),
     "the others wait in a barrier": ({"result": f"({ON_RANK_0}, dist.barrier())[0]"}, {"rounds": (3, 6, 7)}),
     "the model is pickled": ({"result": "dict(copy.deepcopy(net).named_parameters())"}, {"rounds": (3, 6, 7)}),
+    "rank 0 saves the parameters themselves": (
+        {"result": "None if rank else torch.save(dict(net.named_parameters()), 'p') or torch.load('p')"},
+        {"rounds": (3, 6, 7)},
+    ),
     "a collective in every step": (
         {"after": "dist.all_reduce(loss.detach())", "result": ON_RANK_0},
         {"rounds": (3, 6, 7)},

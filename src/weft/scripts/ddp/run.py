@@ -12,10 +12,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
 from weft.comm.link import Link, all_gather_object
@@ -114,6 +115,7 @@ class DDPRun:
         if self.is_local and self.meetings is None:
             assert self.link is not None
             self.meetings = Meetings(self.link, partial(self.recorder.warn, on_any_rank=True))
+            self.process.patches.before(torch, "save", self._before_save)
             for name in dir(dist.ProcessGroup):
                 if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):
                     is_collective = not name.startswith(POINT_TO_POINT)
@@ -225,6 +227,15 @@ class DDPRun:
                 assert self.meetings is not None
                 self.meetings.before_use(model)
                 model.is_loaded |= method == "load_state_dict"
+
+    def _before_save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
+        """Average a model whose parameters the script passes to ``torch.save`` itself, as it may do for adapters."""
+        assert self.meetings is not None
+        for model in self.meetings.models if self.process.is_main_thread else ():
+            own = {p.data_ptr() for p in model.replica.params.values()}
+            dense = (x for x in tree_leaves(obj) if type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided)
+            if model.differs and any(x.data_ptr() in own for x in dense):
+                self.meetings.before_use(model)
 
     def _before_collective(self, group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> None:
         self._meet(Reason.COLLECTIVE if group.size() == self.world else Reason.LEAVE)
