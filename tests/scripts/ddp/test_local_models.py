@@ -131,6 +131,26 @@ def test_saving_a_local_model_is_reported(tmp_path):
     assert ["one worker's local model" in text for text in warnings_in(tmp_path)] == [True]
 
 
+SIGNALED = """
+import os, signal, time
+signal.signal(signal.SIGALRM, lambda *_: torch.save(net.state_dict(), 'saved'))
+if step == 2 and rank == 0: signal.setitimer(signal.ITIMER_REAL, 0.2)
+while step == 2 and rank and not os.path.exists('saved'): time.sleep(0.01)
+"""
+
+
+def test_a_signal_handler_can_save_while_its_worker_waits_for_the_others(tmp_path):
+    found = on_workers(from_source(source(after=SIGNALED)), tmp_path, WORKERS, "localsgd every=3")
+    assert distance(found[0], local_sgd(rounds=(3, 6, 7))) < 1e-12
+    assert ["one worker's local model" in text for text in warnings_in(tmp_path)] == [True]
+
+
+def test_the_model_can_be_saved_after_another_worker_has_died(tmp_path):
+    script = source(result="(torch.save(None, 'returned-1'), __import__('os')._exit(0)) if rank else net.state_dict()")
+    assert "a.weight" in on_workers(from_source(script), tmp_path, 2, "localsgd every=3")[0]
+    assert "Another worker has exited" in warnings_in(tmp_path)[0]
+
+
 def test_averaging_in_every_step_is_reported(tmp_path):
     script = source(after="net.state_dict()").replace("range(1, 8)", "range(1, 13)")
     on_workers(from_source(script), tmp_path, 2, "localsgd every=5")

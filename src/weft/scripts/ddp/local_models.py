@@ -20,7 +20,7 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.comm.link import Link
-from weft.errors import Incompatible
+from weft.errors import Incompatible, PeerLost
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.reducer import Reducer
 from weft.scripts.local_batches import checksum_of_samples
@@ -136,7 +136,11 @@ class Meetings:
 
     def before_use(self, model: LocalModel) -> None:
         if model.differs and not self.is_busy:
-            self.meet(Reason.USE, model)
+            try:
+                self.meet(Reason.USE, model)
+            except PeerLost:  # a local model is better than no checkpoint
+                self.warn("Another worker has exited, so the script evaluates or saves one worker's local model.")
+                return
             if model.differs:
                 self.warn(NOT_AVERAGED)
 
@@ -150,7 +154,9 @@ class Meetings:
                 models.index(model) if model else -1,
                 *(flag for m in models for flag in (m.has_stepped, m.is_loaded)),
             )
+            self.is_open = False  # a signal handler may save the model during this call, or after it has failed
             self.link.all_reduce([rows])
+            self.is_open = True
             reasons, numbers, *flags = rows.T.tolist()
             for each, stepped, loaded in zip(models, flags[::2], flags[1::2], strict=True):
                 each.has_stepped, each.has_step, each.is_loaded = False, each.has_step or any(stepped), any(loaded)
@@ -190,5 +196,8 @@ class Meetings:
                 _unsafe_preserve_version_counter(parameters),
             ):
                 yield
+        except BaseException:
+            self.is_open = False  # the workers are no longer at the same call
+            raise
         finally:
             self.is_busy = False
