@@ -71,3 +71,17 @@ def test_a_fixed_absolute_path_is_rejected(tmp_path, home):
     done = run("import tempfile; tempfile.tempdir = '/dev/shm'\n" + code, home)
     assert f"The script writes to {target}" in done.stderr
     assert target.read_text() == LARGE
+
+
+FORKS = """
+import multiprocessing, threading, time
+def log():
+    while True: open('log', 'a').close()
+threading.Thread(target=log, daemon=True).start()
+for _ in range(20): multiprocessing.Process(target=time.sleep, args=(120,), daemon=True).start()
+open('model', 'w')
+"""
+
+
+def test_forking_while_a_thread_writes_does_not_block_later_writes(tmp_path, home):
+    assert run(ENTER.format(outputs=str(tmp_path / "trial" / "outputs")) + FORKS, home).returncode == 0

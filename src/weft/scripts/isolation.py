@@ -180,7 +180,10 @@ class Mirror:
         try:
             with open(os.path.join(self.trial, f"{MIRROR}-lock"), "a") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
-                yield
+                try:
+                    yield
+                finally:  # a process that another thread has forked meanwhile keeps the file open
+                    fcntl.flock(lock, fcntl.LOCK_UN)
         finally:
             self._busy.is_set = False
 
