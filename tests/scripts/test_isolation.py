@@ -26,6 +26,10 @@ SCRIPTS = {
     "argument": "open(sys.argv[1].partition('=')[2] + '/model.bin', 'w').write('new')",
     "user's link": "open('link/model.bin', 'w').write('new'); os.remove('out/model.bin')",
     "subprocess": "os.makedirs('out', exist_ok=True); os.system('echo new > out/small.txt; echo new > fresh.txt')",
+    "shell removes": "os.system('rm -r out/*'); import subprocess; subprocess.run(['rm', '-r', 'data/a'])",
+    "chdir": "os.chdir('out/deep'); open('log.txt', 'w').write('new'); os.chdir('../..')",
+    "resolve": "(pathlib.Path('link/model.bin').resolve().parent / 'model.bin').write_text('new')",
+    "touch": "pathlib.Path('out/model.bin').touch(); os.chmod('large.bin', 0o600); os.remove('out/model.bin')",
     "safetensors": "import numpy, safetensors.numpy; safetensors.numpy.save_file({'a': numpy.ones(1)}, 'out/model.bin')",
     "torch": "import torch; torch.save(1, 'out/model.bin')",
 }
@@ -54,12 +58,14 @@ def run(code, home):
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.smoke] * (n == "rotate")) for n in SCRIPTS])
 def test_a_trial_changes_only_its_own_copy(tmp_path, home, monkeypatch, name):
     before, outputs = contents(home), tmp_path / "trial" / "outputs"
+    stamps = [(path, path.stat().st_ctime_ns) for path in home.rglob("*")]
     expected = run(SCRIPTS[name] + SHOW, plain := shutil.copytree(home, tmp_path / "plain", symlinks=True))
     found = run(ENTER.format(outputs=str(outputs)) + SCRIPTS[name] + SHOW, home)
     assert (found.returncode, found.stdout) == (0, expected.stdout), found.stderr
     monkeypatch.chdir(home / "work")
     collect_outputs(outputs)
     assert contents(home) == before
+    assert [(path, path.stat().st_ctime_ns) for path, _ in stamps] == stamps
     assert os.listdir(outputs.parent) == ["outputs"] * outputs.exists()
     written = {text for path, text in contents(plain).items() if before.get(path) != text}
     assert set(contents(outputs).values()) == written

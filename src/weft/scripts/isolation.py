@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import math
 import os
 import re
 import shutil
@@ -16,18 +17,19 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from weft.errors import Incompatible
-from weft.scripts.patching import CACHE_VARIABLES, entry_path, watch_files
+from weft.scripts.patching import CACHE_VARIABLES, Patches, entry_path, watch_files
 
 MIRROR = ".mirror"
 #: Small files in the working directory and in output folders are copied up front, which also protects them from
 #: subprocesses and native code.
 SMALL_BYTES, MOST_COPIES = 1 << 20, 100
 MAX_LINKS = 40  # as in Linux
+WORD = re.compile(r"""[^\s"';|&<>=()]+""")  # what may be a path in a command line
 #: For each audit event that changes a directory entry, the positions of its paths and their directory descriptors.
 CHANGES = {
     "os.remove": [(0, 1)],
@@ -65,6 +67,7 @@ class Mirror:
         os.environ["PWD"] = self.root + here
         sys.dont_write_bytecode = True
         watch_files(self)
+        Patches().around(os.path, "realpath", self._realpath)
         return [self._mapped(word) for word in command]
 
     def _mapped(self, word: str) -> str:
@@ -73,6 +76,16 @@ class Mirror:
         if found is None or is_within(path := os.path.expanduser(found[2]), *self._shared):
             return word
         return (found[1] or "") + self.root + path if os.path.exists("/" + path.split("/")[1]) else word
+
+    def _realpath(self, realpath: Callable[..., Any], /, filename: Any, **options: Any) -> Any:
+        """Keep the result of ``realpath`` and ``Path.resolve`` in the mirror."""
+        real = realpath(filename, **options)
+        if getattr(self._busy, "is_set", False) or isinstance(real, bytes):
+            return real
+        if not is_within(path := entry_path(filename), self.root):
+            return real
+        with self._locked():
+            return self._reach(path)
 
     def __call__(self, event: str, args: tuple[Any, ...]) -> None:
         if getattr(self._busy, "is_set", False):
@@ -84,6 +97,12 @@ class Mirror:
                 self._change(entry_path(args[0]), "write")
         elif event == "os.scandir" and isinstance(args[0], str | os.PathLike | None):
             self._scan(os.path.normpath(entry_path(args[0] or ".")))
+        elif event in ("os.chdir", "os.chmod", "os.utime"):  # these follow links
+            self._prepare(args[:1], most_bytes=math.inf)
+        elif event == "os.system":
+            self._prepare(WORD.findall(os.fsdecode(args[0])))
+        elif event == "subprocess.Popen":
+            self._prepare([*args[1], *WORD.findall(" ".join(map(os.fsdecode, args[1])))], args[2] or ".")
         for path, dir_fd in CHANGES.get(event, ()):
             self._change(entry_path(args[path], args[dir_fd]), event)
 
@@ -130,11 +149,20 @@ class Mirror:
 
     def _scan(self, folder: str) -> None:
         """Replace the links to subfolders before a scan, because ``os.walk`` and ``rglob`` do not follow links."""
-        if is_within(folder, self.root) and os.path.isdir(folder) and os.path.realpath(folder) == folder:
+        if is_within(folder, self.root) and os.path.isdir(folder):
             with self._locked():
-                for path in (os.path.join(folder, name) for name in os.listdir(folder)):
-                    if not is_within(self.trial, path[len(self.root) :]):
+                for name in os.listdir(folder) if os.path.realpath(folder) == folder else ():
+                    if not is_within(self.trial, (path := os.path.join(folder, name))[len(self.root) :]):
                         self._own(path)
+
+    def _prepare(self, names: Iterable[Any], folder: Any = ".", most_bytes: float = SMALL_BYTES) -> None:
+        """Make those of ``names`` private that are folders or small files in the mirror."""
+        paths = (os.path.join(entry_path(folder), os.fsdecode(name)) for name in names if not isinstance(name, int))
+        for path in (each for each in paths if is_within(each, self.root)):
+            with self._locked():
+                self._own(path := self._reach(path), copies=True)
+                if os.path.isfile(path) and os.path.getsize(path) <= most_bytes and os.access(path, os.R_OK):
+                    self._copy(path)
 
     def _is_borrowed(self, path: str) -> bool:
         return path.startswith(self.root) and os.path.islink(path) and os.readlink(path) == path[len(self.root) :]
