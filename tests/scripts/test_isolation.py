@@ -91,3 +91,18 @@ open('model', 'w')
 
 def test_forking_while_a_thread_writes_does_not_block_later_writes(tmp_path, home):
     assert run(ENTER.format(outputs=str(tmp_path / "trial" / "outputs")) + FORKS, home).returncode == 0
+
+
+UNLISTED = """
+scandir, access = os.scandir, os.access  # permissions do not apply to root
+os.access = lambda path, mode: path != {home!r} and access(path, mode)
+def refuse(path):
+    if path == {home!r}: raise PermissionError
+    return scandir(path)
+os.scandir = refuse
+"""
+
+
+def test_a_parent_folder_need_not_be_readable(tmp_path, home):
+    code = UNLISTED.format(home=str(home)) + ENTER.format(outputs=str(tmp_path / "trial" / "outputs"))
+    assert run(code + "print(open('out/small.txt').read())", home).stdout == "s\n"

@@ -91,7 +91,8 @@ class Mirror:
         if getattr(self._busy, "is_set", False):
             return
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR) and not isinstance(args[0], int):
-            self._change(entry_path(args[0]), "truncate" if args[2] & os.O_TRUNC else "write")
+            if not os.path.isdir(args[0]):  # tempfile passes its folder first, and then the file
+                self._change(entry_path(args[0]), "truncate" if args[2] & os.O_TRUNC else "write")
         elif event in ("sqlite3.connect", "os.truncate") and isinstance(args[0], str | os.PathLike):
             if not str(args[0]).startswith((":memory:", "file:")):
                 self._change(entry_path(args[0]), "write")
@@ -127,6 +128,10 @@ class Mirror:
                 continue
             self._own(current)
             inner = os.path.normpath(os.path.join(current, name))
+            if is_within(current, self.root) and not os.path.lexists(inner) and name != "..":
+                original = inner[len(self.root) :]
+                if os.path.isdir(original) and not os.access(os.path.dirname(original), os.R_OK):
+                    os.symlink(original, inner)  # its parent could not be listed, like /home on some clusters
             if os.path.islink(inner) and not self._is_borrowed(inner) and (names or follows) and links < MAX_LINKS:
                 target, links = os.readlink(inner), links + 1
                 names += target.split("/")[::-1]
