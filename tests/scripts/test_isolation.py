@@ -27,6 +27,8 @@ SCRIPTS = {
     "user's link": "open('link/model.bin', 'w').write('new'); os.remove('out/model.bin')",
     "subprocess": "os.makedirs('out', exist_ok=True); os.system('echo new > out/small.txt; echo new > fresh.txt')",
     "shell removes": "os.system('rm -r out/*'); import subprocess; subprocess.run(['rm', '-r', 'data/a'])",
+    "spawn": "import multiprocessing as m; p = m.get_context('spawn').Process(target=os.truncate, "
+    "args=('out/model.bin', 1)); p.start(); p.join()",
     "chdir": "os.chdir('out/deep'); open('log.txt', 'w').write('new'); os.chdir('../..')",
     "resolve": "(pathlib.Path('link/model.bin').resolve().parent / 'model.bin').write_text('new')",
     "touch": "pathlib.Path('out/model.bin').touch(); os.chmod('large.bin', 0o600); os.remove('out/model.bin')",

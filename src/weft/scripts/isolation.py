@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from multiprocessing import spawn
 from pathlib import Path
 from typing import Any
 
@@ -65,10 +66,22 @@ class Mirror:
             self._own(self._reach(self.root + here), copies=True)
         os.chdir(self.root + here)
         os.environ["PWD"] = self.root + here
+        self._watch()
+        return [self._mapped(word) for word in command]
+
+    def _watch(self) -> None:
         sys.dont_write_bytecode = True
         watch_files(self)
         Patches().around(os.path, "realpath", self._realpath)
-        return [self._mapped(word) for word in command]
+        # A process that multiprocessing spawns unpickles this data first, which makes it watch its own files.
+        Patches().around(spawn, "get_preparation_data", lambda get, name: get(name) | {"weft_mirror": self})
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_busy": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _busy=threading.local())
+        self._watch()
 
     def _mapped(self, word: str) -> str:
         """Map an argument such as "/data/out" or "--out=/data/out"."""
