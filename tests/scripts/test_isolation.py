@@ -33,7 +33,7 @@ SCRIPTS = {
     "resolve": "(pathlib.Path('link/model.bin').resolve().parent / 'model.bin').write_text('new')",
     "touch": "pathlib.Path('out/model.bin').touch(); os.chmod('large.bin', 0o600); os.remove('out/model.bin')",
     "safetensors": "import numpy, safetensors.numpy; safetensors.numpy.save_file({'a': numpy.ones(1)}, 'out/model.bin')",
-    "torch": "import torch; torch.save(1, 'out/model.bin')",
+    "torch": "import pickle, torch; pickle.loads(pickle.dumps(torch.save))(1, 'out/model.bin')",
 }
 SHOW = "\nprint(sorted((str(p), p.stat().st_size) for p in pathlib.Path().rglob('*') if p.is_file() and 'link' not in p.parts))"
 

@@ -45,6 +45,8 @@ class Patches:
         def patched(*args: Any, **kwargs: Any) -> Any:
             return wrapper(original, *args, **kwargs) if self.is_active else original(*args, **kwargs)
 
+        if isinstance(owner, ModuleType):  # pickle looks a function up by these names
+            patched.__module__, patched.__qualname__ = owner.__name__, name
         self._originals.append((owner, name, original, patched))
         setattr(owner, name, patched)
 
