@@ -26,8 +26,14 @@ SCRIPTS = {
     "argument": "open(sys.argv[1].partition('=')[2] + '/model.bin', 'w').write('new')",
     "user's link": "open('link/model.bin', 'w').write('new'); os.remove('out/model.bin')",
     "subprocess": "os.makedirs('out', exist_ok=True); os.system('echo new > out/small.txt; echo new > fresh.txt')",
+    "shell removes": "os.system('rm -r out/*'); import subprocess; subprocess.run(['rm', '-r', 'data/a'])",
+    "spawn": "import multiprocessing as m; p = m.get_context('spawn').Process(target=os.truncate, "
+    "args=('out/model.bin', 1)); p.start(); p.join()",
+    "chdir": "os.chdir('out/deep'); open('log.txt', 'w').write('new'); os.chdir('../..')",
+    "resolve": "(pathlib.Path('link/model.bin').resolve().parent / 'model.bin').write_text('new')",
+    "touch": "pathlib.Path('out/model.bin').touch(); os.chmod('large.bin', 0o600); os.remove('out/model.bin')",
     "safetensors": "import numpy, safetensors.numpy; safetensors.numpy.save_file({'a': numpy.ones(1)}, 'out/model.bin')",
-    "torch": "import torch; torch.save(1, 'out/model.bin')",
+    "torch": "import pickle, torch; pickle.loads(pickle.dumps(torch.save))(1, 'out/model.bin')",
 }
 SHOW = "\nprint(sorted((str(p), p.stat().st_size) for p in pathlib.Path().rglob('*') if p.is_file() and 'link' not in p.parts))"
 
@@ -54,12 +60,14 @@ def run(code, home):
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.smoke] * (n == "rotate")) for n in SCRIPTS])
 def test_a_trial_changes_only_its_own_copy(tmp_path, home, monkeypatch, name):
     before, outputs = contents(home), tmp_path / "trial" / "outputs"
+    stamps = [(path, path.stat().st_ctime_ns) for path in home.rglob("*")]
     expected = run(SCRIPTS[name] + SHOW, plain := shutil.copytree(home, tmp_path / "plain", symlinks=True))
     found = run(ENTER.format(outputs=str(outputs)) + SCRIPTS[name] + SHOW, home)
     assert (found.returncode, found.stdout) == (0, expected.stdout), found.stderr
     monkeypatch.chdir(home / "work")
     collect_outputs(outputs)
     assert contents(home) == before
+    assert [(path, path.stat().st_ctime_ns) for path, _ in stamps] == stamps
     assert os.listdir(outputs.parent) == ["outputs"] * outputs.exists()
     written = {text for path, text in contents(plain).items() if before.get(path) != text}
     assert set(contents(outputs).values()) == written
@@ -71,3 +79,32 @@ def test_a_fixed_absolute_path_is_rejected(tmp_path, home):
     done = run("import tempfile; tempfile.tempdir = '/dev/shm'\n" + code, home)
     assert f"The script writes to {target}" in done.stderr
     assert target.read_text() == LARGE
+
+
+FORKS = """
+import multiprocessing, threading, time
+def log():
+    while True: open('log', 'a').close()
+threading.Thread(target=log, daemon=True).start()
+for _ in range(20): multiprocessing.Process(target=time.sleep, args=(120,), daemon=True).start()
+open('model', 'w')
+"""
+
+
+def test_forking_while_a_thread_writes_does_not_block_later_writes(tmp_path, home):
+    assert run(ENTER.format(outputs=str(tmp_path / "trial" / "outputs")) + FORKS, home).returncode == 0
+
+
+UNLISTED = """
+scandir, access = os.scandir, os.access  # permissions do not apply to root
+os.access = lambda path, mode: path != {home!r} and access(path, mode)
+def refuse(path):
+    if path == {home!r}: raise PermissionError
+    return scandir(path)
+os.scandir = refuse
+"""
+
+
+def test_a_parent_folder_need_not_be_readable(tmp_path, home):
+    code = UNLISTED.format(home=str(home)) + ENTER.format(outputs=str(tmp_path / "trial" / "outputs"))
+    assert run(code + "print(open('out/small.txt').read())", home).stdout == "s\n"

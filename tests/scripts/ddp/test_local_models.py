@@ -49,6 +49,10 @@ CASES = {
     "only rank 0 saves": ({"result": ON_RANK_0}, {"rounds": (3, 6, 7)}),
     "the others wait in a barrier": ({"result": f"({ON_RANK_0}, dist.barrier())[0]"}, {"rounds": (3, 6, 7)}),
     "the model is pickled": ({"result": "dict(copy.deepcopy(net).named_parameters())"}, {"rounds": (3, 6, 7)}),
+    "rank 0 saves the parameters themselves": (
+        {"result": "None if rank else torch.save(dict(net.named_parameters()), 'p') or torch.load('p')"},
+        {"rounds": (3, 6, 7)},
+    ),
     "a collective in every step": (
         {"after": "dist.all_reduce(loss.detach())", "result": ON_RANK_0},
         {"rounds": (3, 6, 7)},
@@ -70,6 +74,20 @@ CASES = {
         {"rounds": (3, 6, 7)},
     ),
     "wrapped again": ({"after": "if step == 2: model = DDP(net)"}, {"rounds": (2, 5, 7)}),
+    "rank 0 loads and broadcasts": (
+        {
+            "after": """
+            if step == 4:
+                rank or net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})
+                for p in net.parameters(): dist.broadcast(p.data, 0)
+            """
+        },
+        {"rounds": (3, 4, 7), "halves": [4]},
+    ),
+    "the model inside torch.compile is evaluated": (
+        {"wrap": "DDP(torch.compile(net, backend='eager'))", "result": "dict(net.eval().named_parameters())"},
+        {"rounds": (3, 6, 7)},
+    ),
     "diloco": ({}, {"rounds": (3, 6, 7), "outer": DILOCO}),
     "diloco after a load": (
         {"after": "if step == 4: net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})"},
@@ -113,6 +131,26 @@ def test_saving_a_local_model_is_reported(tmp_path):
     assert ["one worker's local model" in text for text in warnings_in(tmp_path)] == [True]
 
 
+SIGNALED = """
+import os, signal, time
+signal.signal(signal.SIGALRM, lambda *_: torch.save(net.state_dict(), 'saved'))
+if step == 2 and rank == 0: signal.setitimer(signal.ITIMER_REAL, 0.2)
+while step == 2 and rank and not os.path.exists('saved'): time.sleep(0.01)
+"""
+
+
+def test_a_signal_handler_can_save_while_its_worker_waits_for_the_others(tmp_path):
+    found = on_workers(from_source(source(after=SIGNALED)), tmp_path, WORKERS, "localsgd every=3")
+    assert distance(found[0], local_sgd(rounds=(3, 6, 7))) < 1e-12
+    assert ["one worker's local model" in text for text in warnings_in(tmp_path)] == [True]
+
+
+def test_the_model_can_be_saved_after_another_worker_has_died(tmp_path):
+    script = source(result="(torch.save(None, 'returned-1'), __import__('os')._exit(0)) if rank else net.state_dict()")
+    assert "a.weight" in on_workers(from_source(script), tmp_path, 2, "localsgd every=3")[0]
+    assert "Another worker has exited" in warnings_in(tmp_path)[0]
+
+
 def test_averaging_in_every_step_is_reported(tmp_path):
     script = source(after="net.state_dict()").replace("range(1, 8)", "range(1, 13)")
     on_workers(from_source(script), tmp_path, 2, "localsgd every=5")
@@ -127,6 +165,7 @@ ZERO = "__import__('torch.distributed.optim').distributed.optim.ZeroRedundancyOp
     [
         ("localsgd every=epoch", {}, "every=epoch is not supported"),
         ("gossip rule=tracking", {}, "rule=tracking is not supported"),
+        ("localsgd", {"step": "for p in net.parameters(): p.data -= 0.05 * p.grad"}, "by hand"),
         ("sharded", {}, "weft.attach"),
         ("localsgd", {"optimizer": ZERO}, "ZeroRedundancyOptimizer"),
     ],

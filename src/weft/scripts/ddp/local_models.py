@@ -20,9 +20,10 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.comm.link import Link
-from weft.errors import Incompatible
+from weft.errors import Incompatible, PeerLost
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.reducer import Reducer
+from weft.scripts.local_batches import checksum_of_samples
 from weft.scripts.local_steps import periodic_exchange
 from weft.scripts.recorder import Recorder
 
@@ -71,9 +72,22 @@ class LocalModel(Reducer):
             )
         ddp.forward_sync_buffers = False  # they are averaged with the parameters
         self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
-        self.root = id(ddp.module)
+        self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
         self.parameters = {id(p) for p in self.replica.params.values()}
+        self._untrained = set[float]()  # checksums of the parameters before the first optimizer step
+
+    def reduce(self) -> None:
+        super().reduce()
+        if self.replica.step or self.differs:
+            return
+        renormed = {id(each.weight) for each in self.replica.model.modules() if getattr(each, "max_norm", None)}
+        self._untrained.add(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
+        if len(self._untrained) > 2:  # one change may be an initialization
+            raise Incompatible(
+                "The script updates its parameters by hand or from master copies, so Weft cannot average the workers' "
+                "models. Pass the model's own parameters to a torch.optim optimizer, or use --pattern allreduce."
+            )
 
     @property
     def differs(self) -> bool:
@@ -122,7 +136,11 @@ class Meetings:
 
     def before_use(self, model: LocalModel) -> None:
         if model.differs and not self.is_busy:
-            self.meet(Reason.USE, model)
+            try:
+                self.meet(Reason.USE, model)
+            except PeerLost:  # a local model is better than no checkpoint
+                self.warn("Another worker has exited, so the script evaluates or saves one worker's local model.")
+                return
             if model.differs:
                 self.warn(NOT_AVERAGED)
 
@@ -130,16 +148,18 @@ class Meetings:
         """Wait until the other workers can follow this one, and average the models that any of them asks for."""
         models = self.models
         while self.is_open and not self.is_busy:
-            rows = torch.zeros(self.link.world, 2 + len(models), dtype=torch.float32, device="cpu")
+            rows = torch.zeros(self.link.world, 2 + 2 * len(models), dtype=torch.float32, device="cpu")
             rows.numpy()[self.link.rank] = (
                 reason,
                 models.index(model) if model else -1,
-                *(m.has_stepped for m in models),
+                *(flag for m in models for flag in (m.has_stepped, m.is_loaded)),
             )
+            self.is_open = False  # a signal handler may save the model during this call, or after it has failed
             self.link.all_reduce([rows])
-            reasons, numbers, *stepped = rows.T.tolist()
-            for each, flags in zip(models, stepped, strict=True):
-                each.has_stepped, each.has_step = False, each.has_step or any(flags)
+            self.is_open = True
+            reasons, numbers, *flags = rows.T.tolist()
+            for each, stepped, loaded in zip(models, flags[::2], flags[1::2], strict=True):
+                each.has_stepped, each.has_step, each.is_loaded = False, each.has_step or any(stepped), any(loaded)
             wanted = {int(number) for why, number in zip(reasons, numbers) if why == Reason.USE}
             is_unanimous = len({*zip(reasons, numbers)}) == 1
             if Reason.LEAVE in reasons or not (wanted or is_unanimous):
@@ -176,5 +196,8 @@ class Meetings:
                 _unsafe_preserve_version_counter(parameters),
             ):
                 yield
+        except BaseException:
+            self.is_open = False  # the workers are no longer at the same call
+            raise
         finally:
             self.is_busy = False
