@@ -12,6 +12,7 @@ ticks        The steps since the previous tick: first, last, loss (the global ba
              bytes_between is the part of bytes_sent used by evaluations and checkpoints.
              sent gives the bytes by group, for a process in several groups.
              staleness counts the aggregated gradients by their age in updates.
+             An unmodified script reports an averaging round between two steps with first = last + 1.
              A process that knows only its local loss sends the lists own_loss and own_weight instead of loss.
              It sends neither if another process reports the loss.
 loss         first, last, loss (a list). The driver computes it from the local losses of all ranks.

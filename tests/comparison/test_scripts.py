@@ -40,7 +40,7 @@ def test_the_last_line_is_a_command_that_repeats_the_recommended_run():
 
 
 def test_without_a_metric_throughput_is_compared_within_the_budget():
-    job = {"args": ["--steps", "10000000"], "steps": 12, "rounds": 1, "run_dir": "all"}
+    job = {"args": ["--steps", "{workers}0000000"], "steps": 12, "rounds": 1, "run_dir": "all"}
     found = weft.compare("train.py", "allreduce,ps", **job)
     assert "Model quality was not compared" in found.advice.text
     assert "Task." in found["ps"].failure

@@ -10,6 +10,7 @@ from weft.scripts.metrics import OutputMatcher, main_metric, parse_metric
         ("loss grad_norm eval_loss eval_runtime train_loss epoch", "eval_loss"),
         ("train_acc val_loss val/acc1 test_acc", "val/acc1"),
         ("train_loss loss learning_rate", "loss"),
+        ("val_loss_step val_loss_epoch", "val_loss_epoch"),
         ("train_loss test_loss", "test_loss"),
         ("epoch lr accumulated", ""),
     ],

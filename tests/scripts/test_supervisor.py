@@ -124,7 +124,7 @@ def test_a_terminal_gets_a_status_line_and_its_scrolling_region_back(tmp_path):
                 shown += terminal.read(1 << 16)
     before, _, after = shown.decode().partition("\x1b[r")
     assert all(text in before for text in ("\x1b[1;29r", "allreduce · step", "examples/s", "weight"))
-    assert "6 steps in" in after
+    assert "6 steps · " in after
 
 
 @pytest.mark.hosts

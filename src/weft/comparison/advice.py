@@ -40,7 +40,7 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
         return Advice(
             winner="",
             text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
-            "Train for fewer steps, change the learning rate, or set --target on another metric.",
+            "Change the number of steps or the learning rate, or set --target on another metric.",
         )
     racers = [Contender(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
     arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)

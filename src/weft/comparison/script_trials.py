@@ -25,6 +25,7 @@ from weft.events import Event, read_events
 from weft.machine.resource_limits import usable_cores
 from weft.report.formatting import format_seconds
 from weft.report.measurement import Trial, training_seconds
+from weft.report.summary import number
 from weft.scripts import spec
 from weft.scripts.launcher import check_script
 from weft.scripts.metrics import VALIDATION, direction_of, main_metric, parse_metric, words_of
@@ -85,9 +86,11 @@ class ScriptTrials(Trials):
         request = spec.Request(pattern=entry.pattern, options=entry.options)
         request = msgspec.structs.replace(request, deadline_s=self.asked.settings.get("deadline_s"))
         if entry.text != BASELINE:
-            return msgspec.structs.replace(self.script, request=request)
-        alone = {"workers": 1, "threads": entry.options.get("threads"), "is_apart": False, "bytes_per_s": 0.0}
-        return msgspec.structs.replace(self.script, request=msgspec.structs.replace(request, options={}), **alone)
+            return msgspec.structs.replace(self.script.with_workers(self.asked.workers), request=request)
+        alone = {"threads": entry.options.get("threads"), "is_apart": False, "bytes_per_s": 0.0}
+        return msgspec.structs.replace(
+            self.script.with_workers(1), request=msgspec.structs.replace(request, options={}), **alone
+        )
 
     def plan(self, entry: Entry) -> Entry:
         if entry.text == BASELINE and (self.script.threads or self.asked.network):
@@ -114,6 +117,9 @@ class ScriptTrials(Trials):
             except MemberFailed as error:
                 if entry.text == "allreduce" and not any(self.trials.values()):  # it would fail under torchrun too
                     self.failures |= dict.fromkeys(self.trials, error.message)
+                if entry.text == BASELINE:
+                    advice = "If an argument gives the number of workers, write {workers} in its place."
+                    raise MemberFailed(f"{error.message.rstrip('.')}. {advice}") from error
                 raise
         folder = RunFolder.open(path)
         events = list(read_events(folder.events))
@@ -133,7 +139,9 @@ class ScriptTrials(Trials):
                 f"The script did not report {self.metric!r}{' within the budget' * bool(self.script.budget)}. It "
                 f"reported {', '.join(names) or 'no metrics'}. {HOW_TO_LOG} Its output is in {folder.logs}."
             )
-        if not self.metric and (metric := main_metric(names)):
+        if not self.metric and (
+            metric := main_metric(name for name in names if improves(name, events)) or main_metric(names)
+        ):
             self.metric = metric
             if not words_of(metric) & {*VALIDATION, "test"}:
                 self.warnings.append(
@@ -177,6 +185,12 @@ class ScriptWatch(TimeLimit):
             done = {"seconds": training_seconds(event), "steps": values["last"] - values["first"] + 1} | values
             self.spent += done[self.unit]
             self.say(min(0.99, self.spent / (self.limit or math.inf)))
+
+
+def improves(name: str, events: Sequence[Event]) -> bool:
+    """Return False if the metric was logged several times, and never became better than at first."""
+    first, *later = (number(event.values[name]) for event in events if event.kind == "log" and name in event.values)
+    return not later or any(value < first if direction_of(name) == "min" else value > first for value in later)
 
 
 def unknown_direction(option: str, name: str) -> ConfigError:

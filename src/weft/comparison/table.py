@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import textwrap
 from collections.abc import Iterator
 from statistics import median
 
@@ -135,7 +136,8 @@ def cells(found: Comparison, row: Row) -> dict[str, str]:
     if found.baseline is not None:
         texts["speed-\nup"] = format_speedup(found.speedup(row))
     if goal:
-        texts[escape(f"final\n{goal.metric}")] = format_metric(row.at_end(goal.metric).middle)
+        name = textwrap.fill(goal.metric.replace("_", " "), 10).replace(" ", "_")
+        texts[escape(f"final\n{name}")] = format_metric(row.at_end(goal.metric).middle)
     texts["examples\nper sec"] = format_count(row.spread("examples_per_s").middle)
     texts["sent\nper\nworker"] = format_bytes(row.spread("bytes_per_worker").middle)
     if not found.is_script:

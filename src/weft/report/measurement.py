@@ -6,7 +6,7 @@ Seconds and bytes cover training only, as reported by the workers. They exclude 
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Literal
 
@@ -128,10 +128,9 @@ class ProcessProgress:
             step: The training step.
             of: The series to read: ``self.seconds``, ``self.examples`` or ``self.sent``.
         """
-        after = min(bisect_left(self.steps, step), len(self.steps) - 1)
-        if after == 0 or step >= self.steps[after]:
-            return of[after]
-        before = after - 1
+        before = max(0, bisect_right(self.steps, step) - 1)
+        if (after := before + 1) == len(self.steps) or step <= self.steps[before]:
+            return of[before]
         share = (step - self.steps[before]) / (self.steps[after] - self.steps[before])
         return of[before] + share * (of[after] - of[before])
 

@@ -108,7 +108,7 @@ class ScriptConsole(Warnings):
         if not self.summary.members:
             return
         speed = f"{format_count(result.examples_per_s)} examples/s"
-        parts = [f"{result.steps:,} steps in {format_seconds(result.seconds)}", speed, self._shares()]
+        parts = [f"{result.steps:,} steps · {format_seconds(result.seconds)} with startup", speed, self._shares()]
         say(" · ".join([*parts, self._sent()] if result.world > 1 else parts))
         if result.bottleneck and not result.bottleneck.startswith("nothing"):
             say(f"bottleneck: {result.bottleneck}")

@@ -74,7 +74,8 @@ def main_metric(names: Iterable[str]) -> str:
 
     def rank(name: str) -> tuple[bool, ...]:
         words = words_of(name)
-        return not words & VALIDATION, "test" not in words, direction_of(name) == "min", "train" in words
+        is_loss, is_of_one_batch = direction_of(name) == "min", name.endswith("_step")  # Lightning's suffix
+        return not words & VALIDATION, "test" not in words, is_of_one_batch, is_loss, "train" in words
 
     return min(filter(direction_of, names), key=rank, default="")
 

@@ -124,16 +124,23 @@ class Recorder:
         if step == 1 or time.monotonic() - self._ticked >= TICK_S:
             self.flush()
 
-    def _end_if_spent(self, report: StepReport) -> None:
+    def add_to_last_step(self, report: StepReport) -> None:
+        """Report more time and traffic, in an event that has no step of its own."""
+        if report.bytes_sent:
+            self.flush()
+            self._end_if_spent(report, steps=0)
+            self.tell("ticks", first=self.step + 1, last=self.step, **{n: float(getattr(report, n)) for n in SUMS})
+
+    def _end_if_spent(self, report: StepReport, steps: int = 1) -> None:
         """End a trial whose budget was used up before this step, which gave it time to log its last metrics."""
         if self.rank or (spec := self._process.spec) is None or not spec.budget:
             return
-        if any(self._spent[name] >= limit for name, limit in spec.budget.items()):
+        if steps and any(self._spent[name] >= limit for name, limit in spec.budget.items()):
             self.flush()
             self._send({"is_over": True})
             time.sleep(self.config.deadline_s)  # the launcher kills all workers
         seconds = report.compute_s + report.data_s + report.exchange_s + report.wait_s
-        self._spent.update({"steps": 1, "examples": report.examples, "seconds": seconds})
+        self._spent.update({"steps": steps, "examples": report.examples, "seconds": seconds})
 
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()

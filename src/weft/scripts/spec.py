@@ -94,6 +94,11 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: list[list[int]] = []  # the ranks on each host
     restart: int = 0
 
+    def with_workers(self, workers: int) -> ScriptSpec:
+        """Return a copy for that many workers, with their number in place of ``{workers}`` in the arguments."""
+        command = [self.command[0], *(word.replace("{workers}", str(workers)) for word in self.command[1:])]
+        return msgspec.structs.replace(self, workers=workers, command=command)
+
     def launch_command(self, hosts: str = "") -> str:
         """Return the `weft launch` command that runs the script with these settings."""
         request = self.request

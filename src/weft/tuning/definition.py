@@ -97,10 +97,9 @@ class RunArguments(NamedTuple):
             request=ScriptRequest(
                 pattern=settings.get("pattern", DEFAULT_PATTERN), options=options, deadline_s=settings.get("deadline_s")
             ),
-            workers=settings["workers"],
             threads=settings["threads"],
             metrics=self.request.metrics,
-        )
+        ).with_workers(settings["workers"])
 
     def command(self) -> str:
         if self.request.arguments is not None:

@@ -58,12 +58,13 @@ class Live(Watcher):
 
     def show(self, study: Study, whole: bool) -> None:
         """Print the results. The last line is the command that reproduces a winning trial."""
-        heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), "train loss")]
+        has_curves = any(trial.curve for trial in study.trials)
+        heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), *["train loss"] * has_curves)]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
         rows, front = list(zip(study.ranking, table.rows(study))), study.front
         for trial, row in rows if whole else rows[: max(MAX_ROWS, len(front))]:
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
-            shown.add_row(*map(Text, [*row, curve]), style="bold green" if trial in front else "")
+            shown.add_row(*map(Text, [*row, *[curve] * has_curves]), style="bold green" if trial in front else "")
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
         self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:

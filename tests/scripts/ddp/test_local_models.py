@@ -10,6 +10,9 @@ from tests.support.script_workers import from_source, on_workers, warnings_in
 from torch import nn
 
 from weft.errors import Incompatible
+from weft.events import read_events
+from weft.report.html import write_report
+from weft.report.measurement import read_trial
 
 pytestmark = pytest.mark.multiprocess
 
@@ -110,6 +113,15 @@ def test_local_sgd_equals_the_plain_loop(tmp_path, case):
     found = on_workers(from_source(source(**lines)), tmp_path, WORKERS, pattern)
     assert max(distance(each, local_sgd(**reference)) for each in found if each is not None) < 1e-12
     assert warnings_in(tmp_path) == []
+
+
+def test_rounds_before_an_evaluation_and_at_the_end_count_as_training(tmp_path):
+    build = "net.a, net.b = nn.Linear(3, 4000), nn.Linear(4000, 2)"
+    script = source(build=build, optimizer="SGD(net.parameters(), 1e-5)", after="step % 3 or net.eval()", result="None")
+    on_workers(from_source(script), tmp_path, 2, "localsgd every=20")
+    measured = read_trial(read_events(tmp_path / "run" / "events.jsonl"), "")
+    assert (measured.steps, measured.bytes_per_worker) == (7, pytest.approx(3 * 8 * 24_010, rel=0.01))
+    assert "Completed all 7 steps" in write_report(tmp_path / "run").read_text()
 
 
 def test_gossip_on_the_complete_graph_averages_in_every_step(tmp_path):

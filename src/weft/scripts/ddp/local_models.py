@@ -121,8 +121,8 @@ class LocalModel(Reducer):
 class Meetings:
     """Coordinates the local models of one worker with those of the others."""
 
-    def __init__(self, link: Link, warn: Callable[[str], None]) -> None:
-        self.link, self.warn = link, warn
+    def __init__(self, link: Link, warn: Callable[[str], None], after_round: Callable[[], None]) -> None:
+        self.link, self.warn, self.after_round = link, warn, after_round
         self.models: list[LocalModel] = []
         self.is_open = False  # a backward pass has ended, and no training forward pass has begun since
         self.is_busy = False
@@ -174,6 +174,7 @@ class Meetings:
     def _average(self, model: LocalModel) -> None:
         with self._exchanging(model):
             is_extra = model.average()
+        self.after_round()
         if is_extra:
             step, count = self._extra_rounds
             self._extra_rounds = model.replica.step, count + 1 if model.replica.step <= step + 1 else 1

@@ -114,7 +114,7 @@ class DDPRun:
     def _watch_links(self) -> None:
         if self.is_local and self.meetings is None:
             assert self.link is not None
-            self.meetings = Meetings(self.link, partial(self.recorder.warn, on_any_rank=True))
+            self.meetings = Meetings(self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round)
             self.process.patches.before(torch, "save", self._before_save)
             for name in dir(dist.ProcessGroup):
                 if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):
@@ -123,7 +123,7 @@ class DDPRun:
                     self.process.patches.before(dist.ProcessGroup, name, call)
         if self.meetings is not None:
             self.meetings.models = [each for each in self.reducers if isinstance(each, LocalModel)]
-        self.clock.watch([*(each.link for each in self.reducers), *filter(None, [self.link])])
+        self.clock.watch([each.link for each in self.reducers], self.link)
 
     def release(self, ddp: DistributedDataParallel, why: str) -> None:
         """Give a wrapper back to torch, because the script does something that needs torch's reducer."""
@@ -228,6 +228,10 @@ class DDPRun:
                 self.meetings.before_use(model)
                 model.is_loaded |= method == "load_state_dict"
 
+    def _after_round(self) -> None:
+        if (report := self.clock.end_round()) is not None:
+            self.recorder.add_to_last_step(report)
+
     def _before_save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
         """Average a model whose parameters the script passes to ``torch.save`` itself, as it may do for adapters."""
         assert self.meetings is not None
@@ -249,6 +253,7 @@ class DDPRun:
             return
         try:
             if error is None:
+                self.clock.pause()
                 with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
                     self._meet(Reason.LEAVE)
         finally:

@@ -17,6 +17,7 @@ class StepClock:
     """Divides the time from one optimizer step to the next into compute, data loading, communication and waiting.
 
     If the script evaluates or saves a model after a step, the time until its next training forward pass is left out.
+    Averaging rounds in that time still count, because they replace scheduled ones.
 
     Attributes:
         loading_s: The time spent in DataLoaders in this step.
@@ -24,20 +25,29 @@ class StepClock:
     """
 
     def __init__(self) -> None:
-        self.report, self.meter = StepReport(), Meter({})
+        self.report, self._models, self._meetings = StepReport(), Meter({}), Meter({})
         self.loading_s, self.batch = 0.0, 0
         self._began_s, self._is_between_steps, self._is_paused = time.perf_counter(), True, True
 
-    def watch(self, links: list[Link]) -> None:
-        self.meter = Meter({str(number): link for number, link in enumerate(links)})
+    def watch(self, models: list[Link], meetings: Link | None) -> None:
+        self._models = Meter({str(number): link for number, link in enumerate(models)})
+        self._meetings = Meter({} if meetings is None else {"meetings": meetings})
 
     def pause(self) -> None:
         self._is_paused |= self._is_between_steps
 
+    def end_round(self) -> StepReport | None:
+        """Return the cost of the averaging round that has just ended, unless it is part of a step."""
+        if not self._is_paused:
+            return None
+        self._models.end(report := StepReport())
+        self._models.begin()
+        return report
+
     def before_forward(self, inputs: Any) -> None:
         if self._is_paused:
             self._began_s, self.loading_s = time.perf_counter(), 0.0
-            self.meter.begin()
+            self._meetings.begin()
         self._is_between_steps = self._is_paused = False
         self.batch = self.batch or batch_size_of(inputs)
 
@@ -47,12 +57,13 @@ class StepClock:
 
     def end_step(self) -> StepReport:
         report, now_s = self.report, time.perf_counter()
-        self.meter.end(report)
+        for meter in (self._models, self._meetings):
+            meter.end(report)
+            meter.begin()
         report.data_s = self.loading_s
         report.compute_s = max(1e-9, now_s - self._began_s - report.data_s - report.exchange_s - report.wait_s)
         self.report, self.loading_s, self._began_s = StepReport(), 0.0, now_s
         self._is_between_steps, self._is_paused = True, False
-        self.meter.begin()
         return report
 
 
