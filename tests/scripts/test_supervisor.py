@@ -64,10 +64,12 @@ def test_the_script_starts_like_a_new_interpreter_under_torchrun(tmp_path):
 
 def test_attach_removes_the_variables(tmp_path):
     (tmp_path / "train.py").write_text(
-        "import os, torch, weft\nassert 'RANK' in os.environ\nweft.attach().prepare(torch.nn.Linear(1, 1))\n"
+        "import os, torch, weft\nassert 'RANK' in os.environ\ntorch.optim.SGD([torch.zeros(1)]).step()\n"
+        "weft.attach().prepare(torch.nn.Linear(1, 1))\n"
         "assert not {'RANK', 'WORLD_SIZE', 'MASTER_PORT', 'TORCHELASTIC_RUN_ID'} & os.environ.keys()"
     )
     assert (done := weft_command("launch", "-w", "2", "train.py", cwd=tmp_path)).returncode == 0, done.stderr
+    assert "warning" not in done.stderr
 
 
 SAVES = "rank or torch.save((step + 1, model.state_dict()), 'saved.pt'); dist.barrier(); "

@@ -8,6 +8,7 @@ import traceback
 import warnings
 import weakref
 from functools import partial
+from types import FrameType
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import LocalModel, Meetings, Reason
 from weft.scripts.ddp.reducer import AllReducer, Reducer
 from weft.scripts.ddp.step_clock import StepClock
+from weft.scripts.hints import is_script_file
 from weft.scripts.loop_checks import parameters_of
 from weft.scripts.preparation import open_link
 from weft.scripts.process import Process
@@ -171,6 +173,8 @@ class DDPRun:
     def after_step(self, optimizer: Optimizer) -> None:
         if self.finished or (self.meetings is not None and self.meetings.is_busy):  # the outer optimizer
             return
+        if self._may_attach_later():
+            return
         if self.meetings is not None:
             self._mark_stepped(optimizer, self.meetings.models)
         if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
@@ -181,6 +185,12 @@ class DDPRun:
             facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)
             self.recorder.prepared(facts, report.examples, self._transport, start="unknown")
         self.recorder.add(self.recorder.step + 1, report)
+
+    def _may_attach_later(self) -> bool:
+        """Return True for a script that uses Weft but not torch.distributed. It may fit something before it attaches."""
+        if self.link is not None or dist.is_initialized():
+            return False
+        return any({"weft", "attach"} & frame.f_globals.keys() for frame in self._callers() if is_script(frame))
 
     def _mark_stepped(self, optimizer: Optimizer, models: list[LocalModel]) -> None:
         stepped = {id(p) for p in parameters_of(optimizer)}
@@ -275,6 +285,10 @@ class DDPRun:
         if self._probe is not None:
             self._probe.remove()
             self._probe = None
+
+
+def is_script(frame: FrameType) -> bool:
+    return is_script_file(frame.f_code.co_filename)
 
 
 def inputs_of_call() -> Any:
