@@ -187,7 +187,7 @@ class DDPRun:
         self.recorder.add(self.recorder.step + 1, report)
 
     def _may_attach_later(self) -> bool:
-        """Return True for a script that uses Weft but not torch.distributed. It may fit something before it attaches."""
+        """Return True for a script that imports Weft, and may be fitting something before it attaches."""
         if self.link is not None or dist.is_initialized():
             return False
         return any({"weft", "attach"} & frame.f_globals.keys() for frame in self._callers() if is_script(frame))
