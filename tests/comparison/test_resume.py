@@ -41,15 +41,15 @@ def pace(monkeypatch: pytest.MonkeyPatch, *step_s: float) -> None:
         seconds = trial.steps * (left.pop(0) if len(left) > 1 else left[0])
         return msgspec.structs.replace(trial, seconds=seconds, examples_per_s=trial.steps * JOB["batch"] / seconds)
 
-    monkeypatch.setattr("weft.comparison.trials.trial_of", timed)
+    monkeypatch.setattr("weft.comparison.task_trials.trial_of", timed)
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_misses_its_seconds_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_misses_its_seconds_is_kept_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pace(monkeypatch, 0.2, 0.1)
     found = weft.compare(Regression(), "allreduce", rounds=1, run_dir=tmp_path, **JOB)
-    assert [trial.seconds for trial in found["allreduce"].trials] == pytest.approx([2])
-    assert not found.warnings
+    assert [trial.seconds for trial in found["allreduce"].trials] == pytest.approx([1])
+    assert "allreduce trained for 1 s" in found.warnings[-1]
 
 
 @pytest.mark.multiprocess

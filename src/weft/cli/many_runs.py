@@ -97,7 +97,7 @@ def compare(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Train a task or a script with several patterns and recommend one."""
+    """Compare patterns on a task or a script, and recommend one."""
     from weft.comparison.api import compare as race
     from weft.comparison.folder import PAGE
     from weft.comparison.table import Live, render

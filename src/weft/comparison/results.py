@@ -197,7 +197,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def prediction_notes(self) -> list[str]:
         """Return notes on how the predictions treat patterns that did not reach the goal."""
-        if (goal := self.goal) is None or not self.advice.winner:
+        if (goal := self.goal) is None or not self.advice.winner or self.is_script:
             return []
         missed = [row.entry for row in self.rows if row.trials and math.isinf(row.examples_to(goal).middle)]
         predicted, notes = {each.entry for each in self.predictions}, []

@@ -68,7 +68,7 @@ class Live(Watcher):
         self.status.update(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
 
     def _say(self, text: str) -> None:
-        self.console.print(text, markup=False, highlight=False)
+        self.console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
 def render(found: Comparison) -> RenderableType:
@@ -79,7 +79,7 @@ def render(found: Comparison) -> RenderableType:
     for name in rows[0][1] if rows else ():
         table.add_column(name, justify="right", no_wrap=True)
     for row, texts in rows:
-        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *[STOPPED.strip()] * row.stopped]
+        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *["(stopped)"] * row.stopped]
         style = "bold green" if row.entry in found.advice.leaders else ""
         table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
     parts: list[RenderableType] = [title, Text(), table, Text(), Text(measured_note(found))]

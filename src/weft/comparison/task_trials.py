@@ -11,7 +11,7 @@ from weft.comparison.entries import BASELINE, Entry
 from weft.comparison.folder import is_done
 from weft.comparison.forecast import predict
 from weft.comparison.goal import goal_from_target
-from weft.comparison.length import misses_budget, steps_of, steps_within
+from weft.comparison.length import CALIBRATION, FIRST_STEPS, misses_budget, steps_of, steps_within
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Prediction, Row
 from weft.comparison.time_limit import TimeLimit, was_stopped
@@ -31,6 +31,7 @@ from weft.utils.shell_commands import assignments, weft_command
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
 #: ``MAX_EVAL_FRACTION`` of the training time.
 EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.15
+MAX_THREAD_STEPS = 30  # the length of the runs that choose the threads of the single process
 FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
 
 
@@ -52,7 +53,7 @@ class TaskTrials(Trials):
             goal_from_target(self.asked.target, self.metrics)
 
     def plan(self, entry: Entry) -> Entry:
-        if entry.text == BASELINE and (threads := self.place.threads_alone(self.common.get("threads", 1))) > 1:
+        if entry.text == BASELINE and (threads := self.place.threads_alone(own := self.common.get("threads", 1))) > own:
             entry = entry._replace(options={"threads": threads})
         found = self._prepare(entry)
         if "examples" in self.asked.settings and "steps" not in self.common:  # planning has fixed the batch size
@@ -79,6 +80,8 @@ class TaskTrials(Trials):
         return next(iter(self.prepared.values())).plan.metric_goals if self.prepared else {}
 
     def train(self, entry: Entry, path: Path, should_stop: Callable[[Trial], bool] | None) -> Trial:
+        if entry.text == BASELINE and entry.options and not self.trials[BASELINE]:
+            entry = self.choose_threads(entry, path)
         if "seconds" in self.asked.settings and entry.text not in self.steps:
             self.find_length(entry, path)
         if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
@@ -86,6 +89,19 @@ class TaskTrials(Trials):
             with TimeLimit(should_stop, self.interrupts, self.on_progress, self.warnings) as watch:
                 self.place.run(entry.pattern, *arguments, path, watch, self.interrupts)
         return trial_of(RunFolder.open(path))
+
+    def choose_threads(self, entry: Entry, first: Path) -> Entry:
+        """Give the single process only a worker's threads if that is faster, as it is for small models."""
+        plain = entry._replace(options={})
+        if RunFolder.holds_run(first):
+            is_faster = RunFolder.open(first).config().threads != entry.options["threads"]
+        else:
+            longest = max((trial.steps for trials in self.trials.values() for trial in trials), default=0)
+            steps = max(FIRST_STEPS, min(round(CALIBRATION * longest), MAX_THREAD_STEPS))
+            is_faster = self.time_short_run(plain, steps).seconds < self.time_short_run(entry, steps).seconds
+        if is_faster:
+            self.entries[self.entries.index(entry)] = plain
+        return plain if is_faster else entry
 
     def find_length(self, entry: Entry, first: Path) -> None:
         """Choose the number of steps that makes a run of ``entry`` last as long as the time budget.
