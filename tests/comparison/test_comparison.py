@@ -12,8 +12,9 @@ from weft.comparison.advice import advise, against_baseline
 from weft.comparison.entries import parse_entries, parse_entry
 from weft.comparison.forecast import examples_needed
 from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings, parse_target
-from weft.comparison.length import steps_of, steps_within
-from weft.errors import ConfigError, UnknownName
+from weft.comparison.length import Calibration, steps_of
+from weft.driver import Interrupts
+from weft.errors import ConfigError, Interrupted, UnknownName
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
 from weft.report.measurement import Goal, Trial, read_trial
@@ -142,17 +143,15 @@ def test_a_trial_counts_training_alone() -> None:
     assert found.evaluations[0].metrics == {"accuracy": 0.5}
 
 
-def test_a_budget_in_seconds_becomes_steps_by_runs_that_grow() -> None:
-    asked = list[int]()
-
-    def run(steps: int) -> Trial:
-        asked.append(steps)
-        return trial(evaluation(steps / 64))  # 64 steps a second
-
-    for period, runs in ((1, [3, 128]), (200, [3, 201]), (10_000, [3, 512])):
-        asked.clear()
-        assert steps_within(40.0, period, run) == 40 * 64
-        assert asked == runs
+@pytest.mark.parametrize(("period", "last"), [(1, 5), (10, 11), (1000, 17)])
+def test_calibration_skips_the_warmup_and_waits_for_a_synchronization(period, last) -> None:
+    with Calibration(40.0, period, interrupts := Interrupts()) as watch:
+        for step in range(1, 100):
+            values = {"first": step, "last": step, "examples": 8, "compute_s": 0.5 if step > 1 else 9.0}
+            watch.on_event(Event(kind="ticks", member=0, step=step, values=values))
+            if interrupts.count:
+                raise Interrupted("Stopped immediately.")
+    assert (step, watch.examples_per_s, interrupts.count) == (last, 16, 0)
     assert steps_of(1000, 64) == 16
 
 

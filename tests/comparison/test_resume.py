@@ -33,12 +33,12 @@ def test_a_change_is_noticed_however_a_task_is_named(
 
 
 def pace(monkeypatch: pytest.MonkeyPatch, *step_s: float) -> None:
-    """What a step takes in one run after the other; the last stays."""
-    left = list(step_s)
+    """Set the duration of a step: the first value during calibration, and the last in the runs."""
+    monkeypatch.setattr("weft.comparison.length.Calibration.examples_per_s", JOB["batch"] / step_s[0])
 
     def timed(folder: RunFolder) -> Trial:
         trial = trial_of(folder)
-        seconds = trial.steps * (left.pop(0) if len(left) > 1 else left[0])
+        seconds = trial.steps * step_s[-1]
         return msgspec.structs.replace(trial, seconds=seconds, examples_per_s=trial.steps * JOB["batch"] / seconds)
 
     monkeypatch.setattr("weft.comparison.task_trials.trial_of", timed)

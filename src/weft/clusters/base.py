@@ -256,6 +256,7 @@ class Session(ABC):
     agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
     hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, if agents start them
     apart: bool = False  # all workers are on one machine but communicate over a virtual network
+    is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     @property

@@ -18,7 +18,7 @@ from weft.errors import Interrupted, WeftError
 
 MBIT = 100  # a much faster emulated link would be limited by this machine's CPUs
 MIN_CHECK_S, MIN_SYNCS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
-MIN_TOTAL_S, TOTAL_FRACTION = 15.0, 0.1  # the time for all checks: at least these seconds, or this share of training
+MIN_TOTAL_S, TOTAL_FRACTION = 10.0, 0.05  # the time for all checks: at least these seconds, or this share of training
 
 
 def check_predictions(found: Comparison, trials: TaskTrials, place: ThisMachine) -> Comparison:
@@ -33,6 +33,7 @@ def check_predictions(found: Comparison, trials: TaskTrials, place: ThisMachine)
         A copy of ``found`` in which the checked predictions also have a time extrapolated from the short run.
     """
     assert found.goal is not None
+    place.session.is_task_checked = True
     measured, until_s = dict[str, float](), time.monotonic() + max(MIN_TOTAL_S, TOTAL_FRACTION * trials.trained_s)
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
         step_s = forecast.seconds(found.workers, MBIT) * forecast.config.batch / forecast.examples

@@ -47,7 +47,9 @@ class ThisMachine:
         return max(threads, min(threads * self.on_one_host, int(usable_cores())))
 
     def plan(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Prepared:
-        return prepare(self._config(pattern, options, settings), self.session, Silent(), None)
+        found = prepare(self._config(pattern, options, settings), self.session, Silent(), None)
+        self.session.is_task_checked |= found.pattern.workload.splits_batches(found.config.workers)
+        return found
 
     def run(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,7 +12,7 @@ from weft.comparison.entries import BASELINE, Entry
 from weft.comparison.folder import is_done
 from weft.comparison.forecast import predict
 from weft.comparison.goal import goal_from_target
-from weft.comparison.length import CALIBRATION, FIRST_STEPS, misses_budget, steps_of, steps_within
+from weft.comparison.length import CALIBRATION, Calibration, misses_budget, steps_of
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Prediction, Row
 from weft.comparison.time_limit import TimeLimit, was_stopped
@@ -31,7 +32,7 @@ from weft.utils.shell_commands import assignments, weft_command
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
 #: ``MAX_EVAL_FRACTION`` of the training time.
 EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.15
-MAX_THREAD_STEPS = 30  # the length of the runs that choose the threads of the single process
+MIN_THREAD_STEPS, MAX_THREAD_STEPS = 3, 30  # the length of the runs that choose the threads of the single process
 FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
 
 
@@ -62,6 +63,7 @@ class TaskTrials(Trials):
         if (fitting := found.plan.fitting) and not entry.options:
             found = self._prepare(entry := entry._replace(options={name: str(x) for name, x in fitting.items()}))
         self.prepared[entry.text] = found
+        self.warnings += [text for text in dict.fromkeys(found.facts.warnings) if text not in self.warnings]
         return entry
 
     def _prepare(self, entry: Entry) -> Prepared:
@@ -95,9 +97,11 @@ class TaskTrials(Trials):
         plain = entry._replace(options={})
         if RunFolder.holds_run(first):
             is_faster = RunFolder.open(first).config().threads != entry.options["threads"]
+        elif seconds := self.asked.settings.get("seconds"):
+            is_faster = self.throughput(plain, seconds) > self.throughput(entry, seconds)
         else:
             longest = max((trial.steps for trials in self.trials.values() for trial in trials), default=0)
-            steps = max(FIRST_STEPS, min(round(CALIBRATION * longest), MAX_THREAD_STEPS))
+            steps = max(MIN_THREAD_STEPS, min(round(CALIBRATION * longest), MAX_THREAD_STEPS))
             is_faster = self.time_short_run(plain, steps).seconds < self.time_short_run(entry, steps).seconds
         if is_faster:
             self.entries[self.entries.index(entry)] = plain
@@ -109,10 +113,21 @@ class TaskTrials(Trials):
         ``first`` is the folder of the entry's first run. If that run has already finished, its step count is reused.
         """
         if not (is_done(first) and (steps := RunFolder.open(first).config().steps)):
-            seconds, period = self.asked.settings["seconds"], self.prepared[entry.text].plan.period
-            steps = steps_within(seconds, period, lambda steps: self.time_short_run(entry, steps))
+            seconds = self.asked.settings["seconds"]
+            steps = max(1, round(self.throughput(entry, seconds) * seconds / self.prepared[entry.text].config.batch))
         self.steps[entry.text] = steps
         self.prepared[entry.text] = self._prepare(entry)
+
+    def throughput(self, entry: Entry, budget_s: float) -> float:
+        """Return the examples per second in the first steps of a run, which is then ended without an evaluation."""
+        prepared, path = self.prepared[entry.text], self.folder / "trying"
+        period = prepared.plan.period if prepared.facts.between_hosts else 1  # on one host, a round costs little
+        try:
+            with Calibration(budget_s, period, self.interrupts) as watch:
+                self.place.run(entry.pattern, *self._arguments(entry, save_every=0), path, watch, self.interrupts)
+            return watch.examples_per_s
+        finally:
+            shutil.rmtree(path, ignore_errors=True)
 
     def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
         """Time a short run and delete its run folder."""
@@ -176,7 +191,7 @@ def eval_every(plan: Plan) -> int:
         return int(every)
     paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
     number = min(EVALUATIONS, max(MIN_EVALUATIONS, paid))
-    return max(1, round(plan.steps / number / plan.period)) * plan.period
+    return max(1, (round if number > MIN_EVALUATIONS else math.ceil)(plan.steps / number / plan.period)) * plan.period
 
 
 def describe_budget(plan: Plan) -> str:

@@ -50,7 +50,9 @@ def learn_facts(seat: ProcessHandle) -> None:
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
-    facts = preflight(task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus)
+    facts = preflight(
+        task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus, job.is_checked
+    )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})

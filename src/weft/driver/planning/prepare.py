@@ -66,7 +66,9 @@ def prepare(
     """
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
     placed, unplaced = place_processes(config, session)
-    config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
+    config, facts = learn_facts(
+        session, observer, config, run_dir=run_dir, saved=saved, is_checked=session.is_task_checked
+    )
     if folder is not None:
         model_bytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
         check_writable(folder.checkpoints, model_bytes + facts.optimizer.state_bytes)

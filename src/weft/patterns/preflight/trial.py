@@ -69,6 +69,7 @@ def preflight(
     per_host: int = 1,
     saved_model: Mapping[str, Sequence[int]] | None = None,
     shares_gpus: bool = True,
+    is_checked: bool = False,
 ) -> Facts:
     """Run one trial step and one evaluation of ``task``, validate both, and return the findings.
 
@@ -77,6 +78,7 @@ def preflight(
         per_host: The number of workers that will share this host.
         saved_model: The tensor shapes in the checkpoint to resume from, by name.
         shares_gpus: Whether all workers on this host see the same GPUs.
+        is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
     """
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
@@ -132,13 +134,14 @@ def preflight(
         *dict.fromkeys(data.warnings),
     ]
     about_loss, some = "", probe_source(data, batches)
+    checks = not is_checked or pattern.workload.has_private_data
     # Clients are weighted by num_examples too.
-    if pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None:
+    if checks and (pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None):
         about_loss = loss_weighting_warning(task, model, *some, data.train)
         if not (about_loss or step.writes or hooked_parameter(model)):
             about_loss = gradient_averaging_warning(task, model, *some, step.remembered)
         messages.append(about_loss)
-    if not is_single and data.num_test > 1:
+    if checks and not is_single and data.num_test > 1:
         messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation))
     if workers > 1:
         messages.append(batch_state_warning(task, model, *some, step.remembered))
