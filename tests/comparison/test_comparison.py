@@ -147,8 +147,8 @@ def test_a_trial_counts_training_alone() -> None:
 def test_calibration_skips_the_warmup_and_waits_for_a_synchronization(period, last) -> None:
     with Calibration(40.0, period, interrupts := Interrupts()) as watch:
         for step in range(1, 100):
-            values = {"first": step, "last": step, "examples": 8, "compute_s": 0.5 if step > 1 else 9.0}
-            watch.on_event(Event(kind="ticks", member=0, step=step, values=values))
+            values = {"first": step, "last": step, "examples": 8, "compute_s": 9.0}
+            watch.on_event(Event(kind="ticks", member=0, step=step, values=values, time=step / 2))
             if interrupts.count:
                 raise Interrupted("Stopped immediately.")
     assert (step, watch.examples_per_s, interrupts.count) == (last, 16, 0)

@@ -34,7 +34,7 @@ def test_a_change_is_noticed_however_a_task_is_named(
 
 def pace(monkeypatch: pytest.MonkeyPatch, *step_s: float) -> None:
     """Set the duration of a step: the first value during calibration, and the last in the runs."""
-    monkeypatch.setattr("weft.comparison.length.Calibration.examples_per_s", JOB["batch"] / step_s[0])
+    monkeypatch.setattr("weft.comparison.task_trials.TaskTrials.throughput", lambda *_: JOB["batch"] / step_s[0])
 
     def timed(folder: RunFolder) -> Trial:
         trial = trial_of(folder)

@@ -214,3 +214,12 @@ def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: py
     assert "ps (stopped early)" in (tmp_path / "comparison.html").read_text()
     assert read(tmp_path) == found
     assert weft.compare(Slow(), "allreduce,ps,localsgd", **settings) == found, "the stopped run was repeated"
+
+
+@pytest.mark.parametrize("pattern", ["ps", "federated", "gossip", "pipeline"])
+def test_a_budget_in_seconds_ends_the_calibration_of_a_long_run(tmp_path: Path, pattern: str) -> None:
+    class Endless(DigitsMLP):
+        defaults = weft.Defaults(batch=32, steps=1_000_000)
+
+    found = weft.compare(Endless(), pattern, seconds=1, rounds=1, checks=False, baseline=False, run_dir=tmp_path)
+    assert 0 < found[pattern].trials[0].steps < 100_000

@@ -32,30 +32,22 @@ class Calibration(Silent):
     def __init__(self, budget_s: float, period: int, interrupts: Interrupts) -> None:
         self.budget_s, self.period, self.interrupts = budget_s, period, interrupts
         self.has_killed = False
-        self._ticks: dict[tuple[str, int], list[tuple[float, float]]] = {}  # (examples, seconds) by process
+        self.examples_per_s = 0.0
+        self._reporter: tuple[str, int] | None = None  # several processes may report the same examples
+        self._began_s = self._examples = 0.0
 
     def on_event(self, event: Event) -> None:
-        if event.kind != "ticks" or self.has_killed:
+        if event.kind != "ticks" or self.has_killed or not (examples := event.values["examples"]):
             return
-        self._ticks.setdefault((event.role, event.member), []).append(
-            (event.values["examples"], training_seconds(event))
-        )
-        examples, seconds = self._totals()
-        wanted = CALIBRATION if event.step > self.period else MAX_CALIBRATION
-        if examples and seconds >= wanted * self.budget_s and min(map(len, self._ticks.values())) > 1:
-            self.has_killed = True
-            self.interrupts.count += 2
-
-    def _totals(self) -> tuple[float, float]:
-        """Return the examples and seconds of the process that counts most examples, without its warmup step."""
-        totals = [[sum(each) for each in zip(*(ticks[1:] or ticks))] for ticks in self._ticks.values()]
-        examples, seconds = max(totals)
-        return examples, seconds
-
-    @property
-    def examples_per_s(self) -> float:
-        examples, seconds = self._totals()
-        return examples / seconds
+        if self._reporter is None:  # the first report is warmup, and counts only if no other follows
+            self._reporter, self._began_s = (event.role, event.member), event.time
+            self.examples_per_s = examples / max(training_seconds(event), 1e-6)
+        elif self._reporter == (event.role, event.member):
+            self._examples, seconds = self._examples + examples, max(event.time - self._began_s, 1e-6)
+            self.examples_per_s = self._examples / seconds
+            if seconds >= (CALIBRATION if event.step > self.period else MAX_CALIBRATION) * self.budget_s:
+                self.has_killed = True
+                self.interrupts.count += 2
 
     def __enter__(self) -> Self:
         return self
