@@ -14,8 +14,7 @@ from weft.config import Config
 from weft.driver import Interrupts, RunResult, make_config, start
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.machine.resource_limits import usable_cores
-from weft.report.exporters import Silent
-from weft.report.progress import Progress
+from weft.report.exporters import Observer, Silent
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -57,7 +56,7 @@ class ThisMachine:
         options: Mapping[str, Any],
         settings: Mapping[str, Any],
         run_dir: Path,
-        observer: Progress,
+        observer: Observer,
         interrupts: Interrupts,
     ) -> RunResult:
         return start(self._config(pattern, options, settings), self.session, observer, run_dir, interrupts)
