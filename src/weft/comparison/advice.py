@@ -103,8 +103,10 @@ def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, 
             best = Contender(winner, winner.seconds_to(goal), 0.0)
             speedup, noise = alone.seconds.middle / max(best.seconds.middle, 1e-9), max(noise, best.noise)
             facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
-    if speedup > 1 + noise:
-        return msgspec.structs.replace(advice, text=f"{advice.text} The speedup over one process is {speedup:.3g}x.")
+    if speedup > 1 + min(noise, SINGLE_RUN_NOISE):
+        doubt = ", which these runs are too short or too noisy to confirm" * (speedup <= 1 + noise)
+        text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
+        return msgspec.structs.replace(advice, text=text)
     why = "That gain is within the noise" if speedup > 1 else "Distributing does not pay here"
     return msgspec.structs.replace(advice, text=f"Use one process: {facts}. {why}.{caveat}", use_one_process=True)
 
