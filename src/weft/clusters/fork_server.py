@@ -22,7 +22,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
@@ -424,8 +424,12 @@ class ForkServer:
             self.launcher.close()
             self.selector.close()
             standing = namespace_for(spec.member, self.standings)
-            run = run_child if spec.streams is None else run_program
-            run(spec, Pipe(theirs), self.transports, self.board, self.kept, answers_write, standing)
+            pipe = Pipe(theirs)
+            handle = partial(ForkedProcessHandle, spec, pipe, self.transports, self.board, self.kept, answers_write)
+            if spec.streams is None:
+                run_child(spec, handle, pipe, standing)
+            else:
+                run_program(spec, handle, self.transports, standing)
         theirs.close()
         os.close(answers_write)
         child = Child(spec.member, pid, Pipe(ours), captures, answers_read, has_group=spec.streams is not None)
@@ -567,13 +571,7 @@ def process_state(pid: int) -> str:
 
 
 def run_child(
-    spec: MemberSpec,
-    pipe: Pipe,
-    transports: Sequence[GroupTransport],
-    board: CallBoard,
-    kept: RespawnState,
-    answers: int,
-    standing: NetworkNamespace | None,
+    spec: MemberSpec, handle: Callable[[], ProcessHandle], pipe: Pipe, standing: NetworkNamespace | None
 ) -> NoReturn:
     """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
     code = 1
@@ -585,7 +583,7 @@ def run_child(
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
         if standing is not None:
             standing.enter()
-        resolve(spec.entry)(ForkedProcessHandle(spec, pipe, transports, board, kept, answers))
+        resolve(spec.entry)(handle())
         code = 0
     except Closed:
         pass  # the fork server is gone, so there is nowhere to report to
@@ -601,11 +599,8 @@ def run_child(
 
 def run_program(
     spec: MemberSpec,
-    pipe: Pipe,
+    handle: Callable[[], ProcessHandle],
     transports: Sequence[GroupTransport],
-    board: CallBoard,
-    kept: RespawnState,
-    answers: int,
     standing: NetworkNamespace | None,
 ) -> NoReturn:
     """Run the entry point of a child with ``Streams``. The child leaves through Python's normal shutdown."""
@@ -619,7 +614,7 @@ def run_program(
             transport.launcher_store.keep_open()  # the gateway cannot be reached from another namespace
             transport.spec = replace(transport.spec, host=standing.address)
         standing.enter()
-    resolve(spec.entry)(ForkedProcessHandle(spec, pipe, transports, board, kept, answers))
+    resolve(spec.entry)(handle())
     sys.exit(0)
 
 

@@ -15,6 +15,7 @@ from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.context import Resume
+from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import assign_gradients
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
@@ -22,6 +23,16 @@ from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.lockstep import Call
 from weft.scripts.script_model import GradientWeight, ScriptModel
 from weft.scripts.synchronous import Synchronous
+
+
+def gradient_exchange(replica: ScriptModel, facts: Facts, why_not_overlapped: str = "") -> GradientAllReduce:
+    """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
+    pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
+    if not (why := pattern.why_not_overlapped(facts, config, link.transport) or why_not_overlapped):
+        return OverlappedAllReduce(replica, link, pattern.bucket_bytes(config))
+    if pattern.overlap == "on":
+        raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
+    return GradientAllReduce(replica, link, compress=pattern.compress)
 
 
 class AllReduceTraining(Synchronous):
@@ -43,14 +54,8 @@ class AllReduceTraining(Synchronous):
         for name in replica.params.keys() - self._hooked:  # must be registered before the hooks that send buckets
             self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
         self._hooked |= replica.params.keys()
-        pattern = cast(AllReduce, replica.ctx.pattern)
-        self.compresses = pattern.compress != NONE
-        if why := pattern.why_not_overlapped(self.facts, self.config, self.link.transport):
-            if pattern.overlap == "on":
-                raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
-            self.exchange = GradientAllReduce(replica, self.link, compress=pattern.compress)
-        else:
-            self.exchange = OverlappedAllReduce(replica, self.link, pattern.bucket_bytes(self.config))
+        self.compresses = cast(AllReduce, replica.ctx.pattern).compress != NONE
+        self.exchange = gradient_exchange(replica, self.facts)
 
     def set_factor(self, factor: float) -> None:
         super().set_factor(factor)

@@ -36,6 +36,12 @@ def periodic_exchange(replica: ScriptModel) -> PeriodicAveraging | Mixing:
     return PeriodicAveraging(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
 
 
+def checksum_of_trained(replica: ScriptModel) -> float:
+    """Return a checksum of the parameters, except for embeddings with ``max_norm``, which a forward pass changes."""
+    renormed = {id(each.weight) for each in replica.model.modules() if getattr(each, "max_norm", None)}
+    return checksum_of_samples(p for p in replica.params.values() if id(p) not in renormed)
+
+
 class LocalTraining(Training):
     optimizers_differ = True
 
@@ -81,8 +87,7 @@ class LocalTraining(Training):
         self._was_rebased = False
 
     def check_not_trained_by_hand(self) -> None:
-        renormed = {id(each.weight) for each in self.model.modules() if getattr(each, "max_norm", None)}
-        self._untrained.append(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
+        self._untrained.append(checksum_of_trained(self.replica))
         if len(self._untrained) >= 3 and len({*self._untrained[-3:]}) == 3:  # one change may be an initialization
             raise Incompatible(
                 "The script changes the model's parameters without calling step() on a prepared optimizer. The "

@@ -29,9 +29,7 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
 
     Raise ConfigError, TaskError or DataError if the settings, the task or its data fail the checks.
     """
-    searched = next((each.choices for each in space if each.name == "pattern"), ())
-    patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
-    check_patterns(request, patterns)
+    patterns = checked_patterns(request, space)
     if task_class is not None:
         of_task = option_types(task_class)
     else:
@@ -59,13 +57,17 @@ def default_workers(request: Request, space: Sequence[Dimension], patterns: Sequ
     return 2 if exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space) else 1
 
 
-def check_patterns(request: Request, patterns: Sequence[str]) -> None:
+def checked_patterns(request: Request, space: Sequence[Dimension]) -> Sequence[str]:
+    """Return the patterns that the study uses. Raise UnknownName for an unknown pattern or pattern option."""
+    searched = next((each.choices for each in space if each.name == "pattern"), ())
+    patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
     for name in patterns:
         if name not in PATTERNS:
             raise UnknownName.of("pattern", name, PATTERNS)
     known = {option for name in patterns for option in option_types(PATTERNS[name])}
     for option in request.pattern_options.keys() - known:
         raise UnknownName.of(f"option of {' or '.join(patterns)}:", option, sorted(known))
+    return patterns
 
 
 def check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:

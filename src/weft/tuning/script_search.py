@@ -23,9 +23,9 @@ from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import ScriptSpec
 from weft.scripts.supervisor import open_session
 from weft.scripts.trials import HOW_TO_LOG, logged_names, read_script_trial, reject_task_settings, run_trial
-from weft.tuning.definition import DEFAULT_PATTERN, SEED, Definition, Request
+from weft.tuning.definition import SEED, Definition, Request
 from weft.tuning.goals import BYTES, SECONDS, parse_goals
-from weft.tuning.preflight import check_not_fixed, check_patterns, default_workers, points
+from weft.tuning.preflight import check_not_fixed, checked_patterns, default_workers, points
 from weft.tuning.resources import VISIBLE
 from weft.tuning.results import Result
 from weft.tuning.runner import CURVE_POINTS, Outcome
@@ -40,9 +40,7 @@ def define_script(request: Request, space: Sequence[Dimension], watcher: Watcher
     reject_task_settings(request.settings | {"task_options": request.task_options}, SETTINGS)
     if request.halving:
         raise Incompatible("--halving needs to pause trials, which Weft cannot do with a script. Remove the option.")
-    searched = next((each.choices for each in space if each.name == "pattern"), ())
-    patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
-    check_patterns(request, patterns)
+    patterns = checked_patterns(request, space)
     space = sorted((_with_owner(each, patterns) for each in space), key=lambda each: each.name != "pattern")
     check_not_fixed(request, space)
     _check_arguments(request, space)

@@ -23,9 +23,7 @@ from weft.comm.link import Link
 from weft.errors import Incompatible, PeerLost
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.reducer import Reducer
-from weft.scripts.local_batches import checksum_of_samples
-from weft.scripts.local_steps import periodic_exchange
-from weft.scripts.recorder import Recorder
+from weft.scripts.local_steps import checksum_of_trained, periodic_exchange
 
 EVERY_STEP = 10  # consecutive steps with an extra round, after which Weft warns
 NOT_AVERAGED = (
@@ -54,15 +52,7 @@ class LocalModel(Reducer):
         is_loaded: Whether the script may have loaded other weights since that step.
     """
 
-    def __init__(
-        self,
-        ddp: DistributedDataParallel,
-        facts: Facts,
-        link: Link,
-        recorder: Recorder,
-        on_gradient: Callable[[], None],
-    ) -> None:
-        super().__init__(ddp, facts, link, recorder, on_gradient)
+    def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
         self.exchange = periodic_exchange(self.replica)
         if self.exchange.rule_before_step or self.exchange.every == "epoch":
             option = f"rule={self.exchange.rule_before_step}" if self.exchange.rule_before_step else "every=epoch"
@@ -81,8 +71,7 @@ class LocalModel(Reducer):
         super().reduce()
         if self.replica.step or self.differs:
             return
-        renormed = {id(each.weight) for each in self.replica.model.modules() if getattr(each, "max_norm", None)}
-        self._untrained.add(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
+        self._untrained.add(checksum_of_trained(self.replica))
         if len(self._untrained) > 2:  # one change may be an initialization
             raise Incompatible(
                 "The script updates its parameters by hand or from master copies, so Weft cannot average the workers' "

@@ -15,14 +15,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from weft.codecs.spec import NONE
 from weft.comm.link import Link
-from weft.errors import Incompatible
-from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
 from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.update import Dense
+from weft.scripts.allreduce import gradient_exchange
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
 
@@ -38,7 +36,7 @@ class NoLogger:
 
 
 class Reducer:
-    """A reducer that does not communicate. Subclasses do.
+    """The base class of the reducers that replace the one in a ``DistributedDataParallel`` wrapper.
 
     As in torch, a forward pass outside ``no_sync()`` arms the reducer, and the next backward pass that reaches the
     model's parameters then calls ``reduce``.
@@ -46,6 +44,8 @@ class Reducer:
     Args:
         on_gradient: Called for the first gradient of an armed backward pass.
     """
+
+    averages_buffers = True
 
     def __init__(
         self,
@@ -56,11 +56,17 @@ class Reducer:
         on_gradient: Callable[[], None],
     ) -> None:
         self.wrapper, self.link, self.on_gradient = weakref.ref(ddp), link, on_gradient
-        self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.tell)
+        exchanged = facts if self.averages_buffers else msgspec.structs.replace(facts, buffers=[])
+        self.replica = ScriptModel(ddp.module, recorder.config, exchanged, link, recorder.tell)
         self.is_armed = self.is_due = False
         self._syncs_buffers = ddp.forward_sync_buffers
         self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self.replica.params.values()]
         vars(ddp).update(reducer=self, logger=NoLogger())
+        self.start(ddp, facts)
+
+    def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
+        """Create the exchange. The constructor calls this last."""
+        raise NotImplementedError
 
     def _on_gradient(self, parameter: Tensor) -> None:
         if self.is_armed and not self.is_due:
@@ -103,26 +109,13 @@ class Reducer:
 class AllReducer(Reducer):
     """Averages the gradients at the end of the backward pass. The wrapper still broadcasts the buffers itself."""
 
-    def __init__(
-        self,
-        ddp: DistributedDataParallel,
-        facts: Facts,
-        link: Link,
-        recorder: Recorder,
-        on_gradient: Callable[[], None],
-    ) -> None:
-        super().__init__(ddp, msgspec.structs.replace(facts, buffers=[]), link, recorder, on_gradient)
-        pattern = cast(AllReduce, self.replica.ctx.pattern)
-        self.compresses, self.keeps_views = pattern.compress != NONE, ddp.gradient_as_bucket_view
-        why = pattern.why_not_overlapped(facts, recorder.config, link.transport)
-        if not (why := why or "a static graph may use a gradient twice" * ddp.static_graph):
-            self.exchange: GradientAllReduce = OverlappedAllReduce(
-                self.replica, link, pattern.bucket_bytes(recorder.config)
-            )
-        elif pattern.overlap == "on":
-            raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
-        else:
-            self.exchange = GradientAllReduce(self.replica, link, compress=pattern.compress)
+    averages_buffers = False
+
+    def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
+        self.compresses = cast(AllReduce, self.replica.ctx.pattern).compress != NONE
+        self.keeps_views = ddp.gradient_as_bucket_view
+        why = "a static graph may use a gradient twice" if ddp.static_graph else ""
+        self.exchange = gradient_exchange(self.replica, facts, why)
 
     def prepare_for_backward(self, outputs: Any) -> None:
         super().prepare_for_backward(outputs)
