@@ -46,11 +46,9 @@ class Audience(NamedTuple):
 
 
 @contextlib.contextmanager
-def open_session(
-    spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False, env: dict[str, str] | None = None
-) -> Iterator[AgentSession]:
+def open_session(spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False) -> Iterator[AgentSession]:
     """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
-    with SshSession(None) if hosts else AgentSession(None, env) as session:
+    with SshSession(None) if hosts else AgentSession(None) as session:
         session.shares_stdin = shares_stdin
         if hosts:
             deadline_s = spec.request.deadline_s or DEADLINE_S

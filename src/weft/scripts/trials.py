@@ -54,10 +54,8 @@ def reject_task_settings(given: Mapping[str, Any], allowed: Collection[str]) -> 
         )
 
 
-def run_trial(
-    spec: ScriptSpec, path: Path, session: AgentSession, observer: Observer, interrupts: Interrupts
-) -> dict[str, Any]:
-    """Run the script in the new run folder ``path``, with private output files. Return the workers' notes."""
+def run_trial(spec: ScriptSpec, path: Path, session: AgentSession, observer: Observer, interrupts: Interrupts) -> None:
+    """Run the script in the new run folder ``path``, with private output files."""
     shutil.rmtree(path, ignore_errors=True)  # of an earlier start
     folder = RunFolder.create(path.absolute())
     request = msgspec.structs.replace(spec.request, run_dir=str(folder.path))
@@ -70,7 +68,6 @@ def run_trial(
     if not log.totals.step:
         shutil.rmtree(path)
         raise ConfigError(f"{spec.command[0]} ended without an optimizer step, so there is nothing to measure.")
-    return notes
 
 
 def logged_names(events: Iterable[Event]) -> list[str]:

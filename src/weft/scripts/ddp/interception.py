@@ -77,7 +77,6 @@ class Interception:
 
     def __init__(self, process: Process) -> None:
         self.process, self.patches = process, process.patches
-        self._depth = 0  # of backward passes, which activation checkpointing nests
 
     @property
     def run(self) -> Any:
@@ -111,14 +110,14 @@ class Interception:
         self.run.release(ddp, why)
 
     def _backward(self, backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if self._depth or not self.process.is_main_thread:
+        if not self.process.is_main_thread or self.run.in_backward:  # activation checkpointing nests backward passes
             backward(*args, **kwargs)
             return
-        self.run.in_backward, self._depth = True, 1
+        self.run.in_backward = True
         try:
             backward(*args, **kwargs)
         finally:
-            self.run.in_backward, self._depth = False, 0
+            self.run.in_backward = False
         self.run.after_backward()
 
     def _load(self, load: Callable[[Any], Any], iterator: Any) -> Any:

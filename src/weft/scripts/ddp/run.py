@@ -8,7 +8,6 @@ import traceback
 import warnings
 import weakref
 from functools import partial
-from types import FrameType
 from typing import Any
 
 import torch
@@ -167,7 +166,8 @@ class DDPRun:
         self.clock.after_backward(self.world)
         if self._facts is None and self._probe is None:
             # Without a wrapper, the next module that is called with gradients reveals the batch.
-            warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
+            if not self.recorder.step:
+                warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
             self._probe = nn.modules.module.register_module_forward_pre_hook(eager(self._before_call))
 
     def after_step(self, optimizer: Optimizer) -> None:
@@ -190,7 +190,8 @@ class DDPRun:
         """Return True for a script that imports Weft, and may be fitting something before it attaches."""
         if self.link is not None or dist.is_initialized():
             return False
-        return any({"weft", "attach"} & frame.f_globals.keys() for frame in self._callers() if is_script(frame))
+        own = (frame for frame in self._callers() if is_script_file(frame.f_code.co_filename))
+        return any({"weft", "attach"} & frame.f_globals.keys() for frame in own)
 
     def _mark_stepped(self, optimizer: Optimizer, models: list[LocalModel]) -> None:
         stepped = {id(p) for p in parameters_of(optimizer)}
@@ -246,9 +247,11 @@ class DDPRun:
         """Average a model whose parameters the script passes to ``torch.save`` itself, as it may do for adapters."""
         assert self.meetings is not None
         for model in self.meetings.models if self.process.is_main_thread else ():
+            if not model.differs:
+                continue
             own = {p.data_ptr() for p in model.replica.params.values()}
             dense = (x for x in tree_leaves(obj) if type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided)
-            if model.differs and any(x.data_ptr() in own for x in dense):
+            if any(x.data_ptr() in own for x in dense):
                 self.meetings.before_use(model)
 
     def _before_collective(self, group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> None:
@@ -285,10 +288,6 @@ class DDPRun:
         if self._probe is not None:
             self._probe.remove()
             self._probe = None
-
-
-def is_script(frame: FrameType) -> bool:
-    return is_script_file(frame.f_code.co_filename)
 
 
 def inputs_of_call() -> Any:
