@@ -75,7 +75,7 @@ class LinkSpec:
 
 @dataclass(frozen=True)
 class Streams:
-    """The standard streams of a process that runs a user's program. They imitate those of the launcher.
+    """The properties of the launcher's standard streams, which are reproduced for a user's program.
 
     Attributes:
         terminals: Whether stdin, stdout and stderr are terminals.

@@ -113,7 +113,7 @@ def interface_of(address: str) -> str:
     return next((name for name, of in psutil.net_if_addrs().items() if any(a.address == address for a in of)), "")
 
 
-def listen_anywhere(address: str) -> socket.socket:
+def listen_on_free_port(address: str) -> socket.socket:
     """Return a socket that listens on a free port of ``address``."""
     return socket.create_server(
         (address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET, backlog=4096

@@ -24,7 +24,7 @@ def misses_budget(took: float, seconds: float) -> bool:
 
 
 class Calibration(Silent):
-    """An observer that measures a run's throughput, and kills the run as soon as it knows enough.
+    """An observer that measures a run's throughput, and kills the run once the measurement is complete.
 
     The measurement includes a synchronization, which happens every ``period`` steps, unless that would take too long.
     """

@@ -97,10 +97,10 @@ def patch_ddp(
     deadline_s: float | None = None,
     insecure: bool = False,
 ) -> None:
-    """Let Weft carry out the communication of every ``DistributedDataParallel`` model that the script creates later.
+    """Route the communication of all ``DistributedDataParallel`` models created after this call through Weft.
 
-    This does under torchrun, srun or mpirun what `weft launch` does without a change to the script. All ranks must call
-    it, before they wrap a model or start a framework's trainer.
+    Use this under torchrun, srun or mpirun. `weft launch` applies it automatically. All ranks must call it before they
+    wrap a model or start a framework's trainer.
 
     Args:
         pattern: A pattern instance or name: "allreduce" (the default), "localsgd" or "gossip".

@@ -19,7 +19,7 @@ from weft.scripts.equivalence.launch import check_equivalence
 from weft.scripts.metrics import parse_metric
 from weft.scripts.request import PATTERN, make_config, open_folder, request_from_environment
 from weft.scripts.spec import ScriptSpec, say
-from weft.scripts.supervisor import Audience, open_session, supervise_script
+from weft.scripts.supervisor import OutputSinks, open_session, supervise_script
 
 
 def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
@@ -68,8 +68,8 @@ def launch(spec: ScriptSpec, hosts: str = "", checked_steps: int = 0, tolerance:
             is_verified = check_equivalence(spec, checked_steps, tolerance, interrupts)
             spec = msgspec.structs.replace(spec, is_verified=is_verified)
         with open_session(spec, hosts, shares_stdin=True) as session, ScriptConsole() as console:
-            audience = Audience(console, console.show, own_streams())
-            log, notes = supervise_script(spec, folder, session, audience, interrupts)
+            sinks = OutputSinks(console, console.show, own_streams())
+            log, notes = supervise_script(spec, folder, session, sinks, interrupts)
     if log.result is not None:
         console.show_result(log.result)
     if "prepared" in notes and spec.workers > 1 and not (checked_steps or resumes):

@@ -29,7 +29,7 @@ from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_log import Begin, ScriptLog
 from weft.scripts.spec import say
 
-OF_EVERY_WORKER = ("started", "ticks", "usage", "warning")  # the kinds of events that not only worker 0 sends
+PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
 
 
@@ -104,7 +104,7 @@ class Recorder:
             )
 
     def tell(self, kind: str, /, **values: Any) -> None:
-        if self.rank == 0 or kind in OF_EVERY_WORKER:
+        if self.rank == 0 or kind in PER_WORKER_EVENTS:
             event = Event(kind=kind, member=self.rank, step=self.step, values=values)
             self._send({"event": msgspec.to_builtins(event, enc_hook=str)})
 

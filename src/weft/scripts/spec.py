@@ -1,4 +1,4 @@
-"""What a launcher tells the processes of a script. Importing this module loads neither torch nor NumPy."""
+"""The settings that the launcher passes to a script's workers. Importing this module loads neither torch nor NumPy."""
 
 from __future__ import annotations
 

@@ -37,8 +37,8 @@ RETURN_S = 60.0  # how long a restart waits for a lost host
 TAIL_BYTES = 3000
 
 
-class Audience(NamedTuple):
-    """Where a script's events and output go. ``show`` is None if the user does not see worker 0's output."""
+class OutputSinks(NamedTuple):
+    """The receivers of a script's events and output. ``show`` prints worker 0's output, or is None to hide it."""
 
     observer: Observer = Silent()
     show: Callable[[Printed], None] | None = None
@@ -68,16 +68,16 @@ class ScriptAttempt(SupervisedProcesses):
     """
 
     def __init__(
-        self, spec: ScriptSpec, session: AgentSession, log: ScriptLog, audience: Audience, interrupts: Interrupts
+        self, spec: ScriptSpec, session: AgentSession, log: ScriptLog, sinks: OutputSinks, interrupts: Interrupts
     ) -> None:
         payload = {"script": msgspec.to_builtins(spec), "target": spec.target}
         payload["config"] = {"task": {"target": spec.target}}
         members = [
-            MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=audience.streams)
+            MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=sinks.streams)
             for rank in range(spec.workers)
         ]
         super().__init__(session, members, log, spec.request.deadline_s or DEADLINE_S)
-        self.script_log, self.audience, self.interrupts = log, audience, interrupts
+        self.script_log, self.sinks, self.interrupts = log, sinks, interrupts
         self.notes: dict[str, Any] = {}
         self.errors: dict[int, dict[str, Any]] = {}
         self._decoders = defaultdict[tuple[int, int], Any](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
@@ -91,8 +91,8 @@ class ScriptAttempt(SupervisedProcesses):
         match event:
             case Printed():
                 self.log.on_output(event.member, self._decoders[event.member, event.stream].decode(event.data))
-                if event.member == 0 and self.audience.show is not None:
-                    self.audience.show(event)
+                if event.member == 0 and self.sinks.show is not None:
+                    self.sinks.show(event)
             case Message(data={"error": error}):  # sent at once, because the script's shutdown may be slow
                 self.errors[event.member] = error
                 self._fail(Exited(event.member, 1, error=error))
@@ -122,7 +122,7 @@ class ScriptAttempt(SupervisedProcesses):
 
 
 def supervise_script(
-    spec: ScriptSpec, folder: RunFolder, session: AgentSession, audience: Audience, interrupts: Interrupts
+    spec: ScriptSpec, folder: RunFolder, session: AgentSession, sinks: OutputSinks, interrupts: Interrupts
 ) -> tuple[ScriptLog, dict[str, Any]]:
     """Run a script to its end in a locked folder. Return its log, and the workers' notes.
 
@@ -131,9 +131,9 @@ def supervise_script(
         Interrupted: If the user stops the script.
     """
     folder.logs.mkdir(exist_ok=True)  # copies of a run folder often lack it
-    log, was_training, interrupts.training = ScriptLog(folder, audience.observer), interrupts.training, True
+    log, was_training, interrupts.training = ScriptLog(folder, sinks.observer), interrupts.training, True
     try:
-        notes = run_attempts(spec, folder, session, log, audience, interrupts)
+        notes = run_attempts(spec, folder, session, log, sinks, interrupts)
     except BaseException as error:
         log.close(error)
         raise
@@ -150,7 +150,7 @@ def run_attempts(
     folder: RunFolder,
     session: AgentSession,
     log: ScriptLog,
-    audience: Audience,
+    sinks: OutputSinks,
     interrupts: Interrupts,
 ) -> dict[str, Any]:
     for restart in itertools.count():
@@ -160,7 +160,7 @@ def run_attempts(
         for text in session.place(spec.workers)[1]:
             log.tell("warning", text=text)
         placed = {"folder": str(folder.path), "hosts": [list(ranks) for ranks in session.hosts], "restart": restart}
-        attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, audience, interrupts)
+        attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, sinks, interrupts)
         failed = attempt.watch()
         if interrupts.count:
             where = f"launch again with --run-dir {as_argument(log.folder.path)}"
@@ -188,10 +188,10 @@ def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, r
             return error  # one of Weft's own errors, which needs no traceback
     elif not first.kind:
         cause, shown = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}", tail(folder, rank)
-        if attempt.audience.show is None and not first.signal and shown.strip():
+        if attempt.sinks.show is None and not first.signal and shown.strip():
             cause += f": {shown.strip().splitlines()[-1]}"
     lines = [f"Worker {rank}{first.where} failed: {cause}", *[f"Not restarted: {reason}."] * bool(reason)]
-    is_seen = rank == 0 and attempt.audience.show is not None
+    is_seen = rank == 0 and attempt.sinks.show is not None
     return MemberFailed(
         "\n".join(lines),
         member=rank,

@@ -21,7 +21,7 @@ from weft.report.measurement import Evaluation, Trial, read_trial
 from weft.scripts.launcher import not_distributed
 from weft.scripts.metrics import direction_of
 from weft.scripts.spec import ScriptSpec
-from weft.scripts.supervisor import Audience, supervise_script
+from weft.scripts.supervisor import OutputSinks, supervise_script
 from weft.task_loading.task_source import task_names
 
 OUTPUTS = "outputs"  # the folder in a trial's run folder that holds the script's own files
@@ -61,7 +61,7 @@ def run_trial(spec: ScriptSpec, path: Path, session: AgentSession, observer: Obs
     request = msgspec.structs.replace(spec.request, run_dir=str(folder.path))
     spec = msgspec.structs.replace(spec, request=request, outputs=str(folder.path / OUTPUTS))
     with folder.locked():
-        log, notes = supervise_script(spec, folder, session, Audience(observer), interrupts)
+        log, notes = supervise_script(spec, folder, session, OutputSinks(observer), interrupts)
     if spec.workers > 1 and not {"prepared", "has_process_group"} & notes.keys():
         shutil.rmtree(path)
         raise ConfigError(not_distributed(spec))

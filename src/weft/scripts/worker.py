@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from weft.clusters.fork_server import ForkedProcessHandle
-from weft.clusters.network_interfaces import interface_of, listen_anywhere
+from weft.clusters.network_interfaces import interface_of, listen_on_free_port
 from weft.machine.resource_limits import usable_cores
 from weft.scripts.equivalence.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
@@ -31,7 +31,7 @@ def main(seat: ForkedProcessHandle) -> None:
     is_allowed = spec.insecure or len(spec.hosts) == 1  # torch's store and process groups are not encrypted
     listener = None
     if rank == 0:
-        listener = listen_anywhere(link.host if is_allowed else "127.0.0.1")
+        listener = listen_on_free_port(link.host if is_allowed else "127.0.0.1")
         store.set("master", "{} {}".format(*listener.getsockname()))
     address, port = store.get("master").decode().split()
     os.environ.update(spec.environment | thread_variables(spec, rank))

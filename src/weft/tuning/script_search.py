@@ -1,4 +1,4 @@
-"""What a study of a script does differently: searched values become its arguments, and trials cannot pause."""
+"""Hyperparameter search for scripts. Sampled values are passed as arguments, and every trial runs to the end."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def define_script(request: Request, space: Sequence[Dimension], watcher: Watcher
 
 
 def _with_owner(dimension: Dimension, patterns: Sequence[str]) -> Dimension:
-    """A setting belongs to the script, unless it is "pattern", "workers" or an option that the patterns apply."""
+    """Assign a dimension to the script, unless it is "pattern", "workers" or a supported pattern option."""
     name = dimension.name.removeprefix("pattern.")
     options = {option for pattern in patterns for option in SUPPORTED_OPTIONS.get(pattern, ())}
     if name in ("pattern", "workers") or name.partition(".")[0] in options:

@@ -53,7 +53,7 @@ class Setting:
     balance: str = "none"
     can_balance: bool = False  # both the pattern and the partition support balancing
     saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
-    is_script: bool = False  # the batch size and the data loading are then the script's business
+    is_script: bool = False  # a script controls its own batch size and data loading
 
     @property
     def larger_batch(self) -> str:

@@ -1,9 +1,9 @@
 """Local SGD and gossip for unmodified scripts: when the workers exchange their models.
 
 A script may evaluate or save its model at any time, often on rank 0 alone. To give it the averaged model there, the
-workers hold a *meeting*, an exchange of a few bytes, at everything that they do between a backward pass and the next
-training forward pass. A worker that reaches a collective or a forward pass waits there, and takes part in the averaging
-that another worker asks for.
+workers synchronize at a barrier before each collective, evaluation, save and training forward pass that follows a
+backward pass. At the barrier, they exchange a few bytes that say what each is about to do. If any worker needs the
+averaged model, all of them run an averaging round.
 
 Scheduled rounds also run at the next forward pass, and not in ``optimizer.step()``. They therefore stay aligned if one
 worker skips a step, as GradScaler does, and if a model has several optimizers.
@@ -34,7 +34,7 @@ NOT_AVERAGED = (
 
 
 class Reason(IntEnum):
-    """Why a worker comes to a meeting."""
+    """The operation that a worker is about to start when it reaches the barrier."""
 
     TRAIN = 0  # it starts a training forward pass
     COLLECTIVE = 1  # it calls a collective of the script's own process group
@@ -46,7 +46,7 @@ class LocalModel(Reducer):
     """A model that each worker trains on its own.
 
     Attributes:
-        has_stepped: Whether this worker's optimizer has stepped since the last meeting.
+        has_stepped: Whether this worker's optimizer has stepped since the last barrier.
         has_step: Whether any worker has taken a step that the exchange has not counted yet.
         is_averaged: Whether all workers had the same model after the last step that the exchange counted.
         is_loaded: Whether the script may have loaded other weights since that step.
@@ -107,7 +107,7 @@ class LocalModel(Reducer):
         return True
 
 
-class Meetings:
+class Coordinator:
     """Coordinates the local models of one worker with those of the others."""
 
     def __init__(self, link: Link, warn: Callable[[str], None], after_round: Callable[[], None]) -> None:
@@ -118,7 +118,7 @@ class Meetings:
         self._extra_rounds = (0, 0)  # the step of the latest one, and how many consecutive steps have had one
 
     def before_training(self, model: LocalModel) -> None:
-        self.meet(Reason.TRAIN, model)
+        self.barrier(Reason.TRAIN, model)
         if model.has_step or model.is_loaded:
             with self._exchanging(model):
                 model.advance()
@@ -126,14 +126,14 @@ class Meetings:
     def before_use(self, model: LocalModel) -> None:
         if model.differs and not self.is_busy:
             try:
-                self.meet(Reason.USE, model)
+                self.barrier(Reason.USE, model)
             except PeerLost:  # a local model is better than no checkpoint
                 self.warn("Another worker has exited, so the script evaluates or saves one worker's local model.")
                 return
             if model.differs:
                 self.warn(NOT_AVERAGED)
 
-    def meet(self, reason: Reason, model: LocalModel | None = None) -> None:
+    def barrier(self, reason: Reason, model: LocalModel | None = None) -> None:
         """Wait until the other workers can follow this one, and average the models that any of them asks for."""
         models = self.models
         while self.is_open and not self.is_busy:

@@ -25,7 +25,7 @@ from weft.errors import DeadlineExceeded, Incompatible
 from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later
 from weft.scripts.ddp.interception import eager
-from weft.scripts.ddp.local_models import LocalModel, Meetings, Reason
+from weft.scripts.ddp.local_models import Coordinator, LocalModel, Reason
 from weft.scripts.ddp.reducer import AllReducer, Reducer
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
@@ -58,7 +58,7 @@ class DDPRun:
         self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
         self.has_settings = self.world > 1 and describe_pattern(recorder.config) != "allreduce"
         self.reducers: list[Reducer] = []
-        self.meetings: Meetings | None = None
+        self.coordinator: Coordinator | None = None
         self.clock, self.obstacle = StepClock(), ""
         self.in_backward = self.finished = self._has_gradients = False
         self._facts: Facts | None = None  # of the first wrapped model
@@ -71,8 +71,8 @@ class DDPRun:
     # -- wrappers
 
     def before_wrapping(self) -> None:
-        if self.meetings is not None:
-            self.meetings.meet(Reason.LEAVE)
+        if self.coordinator is not None:
+            self.coordinator.barrier(Reason.LEAVE)
 
     def adopt(self, ddp: DistributedDataParallel) -> None:
         """Take over a new wrapper. All workers call this together, unless the wrapper is for a subgroup."""
@@ -113,24 +113,24 @@ class DDPRun:
                     self.reducers.remove(reducer)
 
     def _watch_links(self) -> None:
-        if self.is_local and self.meetings is None:
+        if self.is_local and self.coordinator is None:
             assert self.link is not None
-            self.meetings = Meetings(self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round)
+            self.coordinator = Coordinator(self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round)
             self.process.patches.before(torch, "save", self._before_save)
             for name in dir(dist.ProcessGroup):
                 if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):
                     is_collective = not name.startswith(POINT_TO_POINT)
-                    call = self._before_collective if is_collective else lambda *_, **__: self._meet(Reason.LEAVE)
+                    call = self._before_collective if is_collective else lambda *_, **__: self._barrier(Reason.LEAVE)
                     self.process.patches.before(dist.ProcessGroup, name, call)
-        if self.meetings is not None:
-            self.meetings.models = [each for each in self.reducers if isinstance(each, LocalModel)]
+        if self.coordinator is not None:
+            self.coordinator.models = [each for each in self.reducers if isinstance(each, LocalModel)]
         self.clock.watch([each.link for each in self.reducers], self.link)
 
     def release(self, ddp: DistributedDataParallel, why: str) -> None:
         """Give a wrapper back to torch, because the script does something that needs torch's reducer."""
         self.obstacle = why
         if isinstance(reducer := vars(ddp).get("reducer"), Reducer):
-            self._meet(Reason.LEAVE)
+            self._barrier(Reason.LEAVE)
             reducer.restore(ddp)
             self.reducers.remove(reducer)
             self._transport = self._transport if self.reducers else ""
@@ -142,8 +142,8 @@ class DDPRun:
     def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
         self.clock.before_forward(inputs)
         if isinstance(reducer := vars(ddp).get("reducer"), LocalModel):
-            assert self.meetings is not None
-            self.meetings.before_training(reducer)
+            assert self.coordinator is not None
+            self.coordinator.before_training(reducer)
         elif ddp in self._unmanaged:
             self.clock.report.bytes_sent += self._unmanaged[ddp] * ddp.require_backward_grad_sync
         elif not isinstance(reducer, Reducer) and ddp.training:
@@ -157,8 +157,8 @@ class DDPRun:
         for reducer in self.reducers:
             if reducer.is_due:
                 reducer.reduce()
-                if self.meetings is not None:
-                    self.meetings.is_open = True
+                if self.coordinator is not None:
+                    self.coordinator.is_open = True
                 hidden = reducer.replica.report  # an overlapped exchange subtracts the time that backward has hidden
                 for name in ("exchange_s", "wait_s", "hidden_s"):
                     setattr(self.clock.report, name, getattr(self.clock.report, name) + getattr(hidden, name))
@@ -171,12 +171,12 @@ class DDPRun:
             self._probe = nn.modules.module.register_module_forward_pre_hook(eager(self._before_call))
 
     def after_step(self, optimizer: Optimizer) -> None:
-        if self.finished or (self.meetings is not None and self.meetings.is_busy):  # the outer optimizer
+        if self.finished or (self.coordinator is not None and self.coordinator.is_busy):  # the outer optimizer
             return
         if self._may_attach_later():
             return
-        if self.meetings is not None:
-            self._mark_stepped(optimizer, self.meetings.models)
+        if self.coordinator is not None:
+            self._mark_stepped(optimizer, self.coordinator.models)
         if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
             return
         self._has_gradients, report = False, self.clock.end_step()
@@ -233,10 +233,10 @@ class DDPRun:
     def before_use(self, module: nn.Module, method: str) -> None:
         """Called before the script calls ``eval``, or reads or replaces the weights of any module."""
         self.clock.pause()
-        for model in self.meetings.models if self.meetings is not None and not self.finished else ():
+        for model in self.coordinator.models if self.coordinator is not None and not self.finished else ():
             if id(module) in model.roots or (method != "train" and id(module) in model.modules):
-                assert self.meetings is not None
-                self.meetings.before_use(model)
+                assert self.coordinator is not None
+                self.coordinator.before_use(model)
                 model.is_loaded |= method == "load_state_dict"
 
     def _after_round(self) -> None:
@@ -245,21 +245,21 @@ class DDPRun:
 
     def _before_save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
         """Average a model whose parameters the script passes to ``torch.save`` itself, as it may do for adapters."""
-        assert self.meetings is not None
-        for model in self.meetings.models if self.process.is_main_thread else ():
+        assert self.coordinator is not None
+        for model in self.coordinator.models if self.process.is_main_thread else ():
             if not model.differs:
                 continue
             own = {p.data_ptr() for p in model.replica.params.values()}
             dense = (x for x in tree_leaves(obj) if type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided)
             if any(x.data_ptr() in own for x in dense):
-                self.meetings.before_use(model)
+                self.coordinator.before_use(model)
 
     def _before_collective(self, group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> None:
-        self._meet(Reason.COLLECTIVE if group.size() == self.world else Reason.LEAVE)
+        self._barrier(Reason.COLLECTIVE if group.size() == self.world else Reason.LEAVE)
 
-    def _meet(self, reason: Reason) -> None:
-        if self.meetings is not None and self.process.is_main_thread:
-            self.meetings.meet(reason)
+    def _barrier(self, reason: Reason) -> None:
+        if self.coordinator is not None and self.process.is_main_thread:
+            self.coordinator.barrier(reason)
 
     def finish(self, error: BaseException | None = None) -> None:
         if self.finished:
@@ -268,7 +268,7 @@ class DDPRun:
             if error is None:
                 self.clock.pause()
                 with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
-                    self._meet(Reason.LEAVE)
+                    self._barrier(Reason.LEAVE)
         finally:
             self.finished = True
             self._remove_probe()

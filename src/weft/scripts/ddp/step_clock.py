@@ -25,13 +25,13 @@ class StepClock:
     """
 
     def __init__(self) -> None:
-        self.report, self._models, self._meetings = StepReport(), Meter({}), Meter({})
+        self.report, self._models, self._barriers = StepReport(), Meter({}), Meter({})
         self.loading_s, self.batch = 0.0, 0
         self._began_s, self._is_between_steps, self._is_paused = time.perf_counter(), True, True
 
-    def watch(self, models: list[Link], meetings: Link | None) -> None:
+    def watch(self, models: list[Link], barriers: Link | None) -> None:
         self._models = Meter({str(number): link for number, link in enumerate(models)})
-        self._meetings = Meter({} if meetings is None else {"meetings": meetings})
+        self._barriers = Meter({} if barriers is None else {"barriers": barriers})
 
     def pause(self) -> None:
         self._is_paused |= self._is_between_steps
@@ -47,7 +47,7 @@ class StepClock:
     def before_forward(self, inputs: Any) -> None:
         if self._is_paused:
             self._began_s, self.loading_s = time.perf_counter(), 0.0
-            self._meetings.begin()
+            self._barriers.begin()
         self._is_between_steps = self._is_paused = False
         self.batch = self.batch or batch_size_of(inputs)
 
@@ -57,7 +57,7 @@ class StepClock:
 
     def end_step(self) -> StepReport:
         report, now_s = self.report, time.perf_counter()
-        for meter in (self._models, self._meetings):
+        for meter in (self._models, self._barriers):
             meter.end(report)
             meter.begin()
         report.data_s = self.loading_s

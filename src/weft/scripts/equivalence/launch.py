@@ -13,7 +13,7 @@ from weft.errors import Incompatible, Interrupted, MemberFailed, NotEquivalent
 from weft.scripts.console import Warnings, own_streams, write
 from weft.scripts.equivalence import file_guard
 from weft.scripts.spec import Request, ScriptSpec, TrialSettings, say
-from weft.scripts.supervisor import Audience, open_session, supervise_script
+from weft.scripts.supervisor import OutputSinks, open_session, supervise_script
 
 #: Trials disable trackers and compilation, and use full float32 precision on GPUs.
 ENVIRONMENT = {"WANDB_MODE": "disabled", "TORCHDYNAMO_DISABLE": "1", "NVIDIA_TF32_OVERRIDE": "0"}
@@ -56,10 +56,10 @@ def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts)
     journal.mkdir()
     plain = Request(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)
     spec = msgspec.structs.replace(spec, request=plain, restarts=0, environment=ENVIRONMENT, trial=settings)
-    audience = Audience(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
+    sinks = OutputSinks(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
     try:
         with open_session(spec, shares_stdin=True) as session:
-            _, notes = supervise_script(spec, folder, session, audience, interrupts)
+            _, notes = supervise_script(spec, folder, session, sinks, interrupts)
     except Interrupted:
         raise Interrupted("Stopped during the equivalence check.") from None
     except MemberFailed as error:
