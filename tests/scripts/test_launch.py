@@ -100,6 +100,17 @@ def test_a_script_that_does_not_train_leaves_nothing(tmp_path: Path, script: str
     assert not (tmp_path / "run").exists()
 
 
+def test_a_linked_script_imports_the_modules_beside_its_real_file(tmp_path):
+    (real := tmp_path / "real").mkdir()
+    (tmp_path / "train.py").symlink_to("real/train.py")
+    for folder in (real, tmp_path):
+        (folder / "helper.py").touch()
+    script = "import helper\nprint(helper.__file__)"
+    expected = start(tmp_path, [sys.executable, "train.py"], script).stdout
+    assert expected == f"{real.resolve() / 'helper.py'}\n"
+    assert expected in start(tmp_path, [*LAUNCH, "train.py"], script).stdout
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
 def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: int) -> None:

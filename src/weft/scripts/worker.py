@@ -53,7 +53,8 @@ def main(seat: ForkedProcessHandle) -> None:
         watch_files(FileGuard(Path(spec.trial.journal)))
     command = Mirror(spec.outputs).enter(spec.command) if spec.outputs else spec.command
     target = seat.spec.payload["config"]["task"]["target"]
-    run_as_main(command, spec.is_module, copy=target.removesuffix(":") if target != seat.spec.payload["target"] else "")
+    copy = target.removesuffix(":") if target != seat.spec.payload["target"] else ""
+    run_as_main(command, spec.is_module, copy, is_mirrored=bool(spec.outputs))
 
 
 def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> dict[str, str]:
@@ -84,17 +85,18 @@ def thread_variables(spec: ScriptSpec, rank: int) -> dict[str, str]:
     return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(share))}
 
 
-def run_as_main(command: list[str], is_module: bool, copy: str = "") -> None:
+def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored: bool = False) -> None:
     """Run a script as `python` would. ``copy`` is the file to read, if this host lacks the launcher's version."""
     main = types.ModuleType("__main__")
     vars(main).update(__builtins__=builtins, __annotations__={})
     sys.modules["__weft_main__"], sys.modules["__main__"] = sys.modules["__main__"], main
     sys.argv, sys.orig_argv = list(command), [sys.executable, "-u", *["-m"] * is_module, *command]
-    sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.abspath(command[0]))
+    locate = os.path.abspath if is_mirrored else os.path.realpath  # a mirror consists of links to the user's files
+    sys.path[0] = os.getcwd() if is_module else os.path.dirname(locate(command[0]))
     if is_module:
         runpy._run_module_as_main(command[0])  # type: ignore[attr-defined]
         return
-    if os.path.islink(command[0]) and os.path.realpath(sys.path[0]) == sys.path[0]:
+    if is_mirrored and os.path.islink(command[0]) and os.path.realpath(sys.path[0]) == sys.path[0]:
         sys.path.insert(1, os.path.dirname(os.path.realpath(command[0])))
     file = copy or os.path.abspath(command[0])
     vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
