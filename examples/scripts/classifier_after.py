@@ -15,12 +15,14 @@ parser.add_argument("--epochs", type=int, default=10)
 args = parser.parse_args()
 
 run = weft.attach()
+device = run.device
 torch.manual_seed(0)
-images, labels = (torch.tensor(each).long() for each in load_digits(return_X_y=True))
+images, labels = (torch.tensor(each, device=device).long() for each in load_digits(return_X_y=True))
 train, test = random_split(TensorDataset(images.view(-1, 1, 8, 8) / 16, labels), [1437, 360])
 loader, test_loader = DataLoader(train, batch_size=64, shuffle=True), DataLoader(test, batch_size=128)
 
 model = nn.Sequential(nn.Conv2d(1, 16, 3), nn.ReLU(), nn.Conv2d(16, 32, 3), nn.ReLU(), nn.Flatten(), nn.Linear(512, 10))
+model.to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
 model, optimizer, loader = run.prepare(model, optimizer, loader)

@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import os
 
 import torch
 import torch.distributed as dist
@@ -18,14 +19,19 @@ parser.add_argument("--accumulate", type=int, default=1)
 parser.add_argument("--out", default="digits.pt")
 args = parser.parse_args()
 
-dist.init_process_group("gloo")
+has_gpus = torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
+device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if has_gpus else "cpu")
+if has_gpus:
+    torch.cuda.set_device(device)
+dist.init_process_group("nccl" if has_gpus else "gloo")
 torch.manual_seed(0)
-images, labels = map(torch.tensor, load_digits(return_X_y=True))
+images, labels = (torch.tensor(each, device=device) for each in load_digits(return_X_y=True))
 images = images.to(torch.get_default_dtype()) / 16
 train = TensorDataset(images[300:], labels[300:])
 sampler = DistributedSampler(train)
 loader = DataLoader(train, batch_size=16, sampler=sampler)
 net = nn.Sequential(nn.Linear(64, args.width), nn.BatchNorm1d(args.width), nn.ReLU(), nn.Linear(args.width, 10))
+net.to(device)
 model = DistributedDataParallel(net)
 optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
 

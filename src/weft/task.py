@@ -49,6 +49,21 @@ class Parameters(list["torch.nn.Parameter"]):
         return iter(self._named.items())
 
 
+#: The attribute in which Weft stores a task's device.
+DEVICE_ATTR = "_weft_device"
+
+
+class _Device:
+    """The descriptor of ``Task.device``. Unlike a property, it gives way to an instance attribute of the same name."""
+
+    def __get__(self, task: Task | None, owner: type | None = None) -> Any:
+        if task is None:  # a dataclass would otherwise take this object as the default of its own field
+            raise AttributeError("device is an attribute of task instances")
+        import torch
+
+        return getattr(task, DEVICE_ATTR, torch.device("cpu"))
+
+
 class Task(ABC):
     """The base class for a training task.
 
@@ -56,6 +71,9 @@ class Task(ABC):
 
     The arguments of ``__init__`` are the task's options (``-t key=value``), and are validated against their type
     annotations. In a dataclass, the fields are the options.
+
+    Weft moves the model, the batches and any modules that the task keeps as attributes, such as a weighted loss, to
+    ``self.device``. It does not move plain tensors.
 
     Example:
         class Regression(weft.Task):
@@ -83,9 +101,12 @@ class Task(ABC):
     #: mode="max", the first metric whose goal is "max".
     schedule_metric: str = ""
     #: Weft sets this before it calls ``data`` at a real site or under differential privacy. ``data`` must then not
-    #: compute
-    #: anything from several examples, such as a mean for standardization or a vocabulary. Use public constants instead.
+    #: compute anything from several examples, such as a mean for standardization or a vocabulary. Use public constants
+    #: instead.
     private_data: ClassVar[bool] = False
+    #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
+    #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
+    device: Any = _Device()
 
     @abstractmethod
     def model(self) -> torch.nn.Module:
@@ -296,7 +317,8 @@ class Task(ABC):
     def picture(self, model: torch.nn.Module) -> torch.Tensor | None:
         """Render an image of the model's output for the run's report.
 
-        This is called at each evaluation. Under ``gossip``, it is called with each peer's own model.
+        This is called once before training as a check, and then at each evaluation. Under ``gossip``, it is called with
+        each peer's own model.
 
         Args:
             model: The model, in eval mode.
@@ -306,7 +328,7 @@ class Task(ABC):
 
         Example:
             def picture(self, model):
-                return model(self.grid).sigmoid().view(64, 64)
+                return model(self.grid.to(self.device)).sigmoid().view(64, 64)
         """
         return None
 

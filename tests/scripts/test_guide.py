@@ -41,7 +41,7 @@ def test_the_page_shows_all_changes(number: int, name: str) -> None:
     changed = [line for line in list(difflib.unified_diff(before, after))[2:] if line[0] in "+-"]
     shown = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / "attach.md").read_text(), re.DOTALL)[number].splitlines()
     assert [line for line in shown if line[0] in "+-"] == changed
-    assert all(sum(line[0] == sign for line in changed) <= 6 for sign in "+-")
+    assert all(sum(line[0] == sign for line in changed) <= 7 for sign in "+-")
 
 
 @pytest.mark.multiprocess

@@ -29,7 +29,6 @@ from weft.driver.planning.equivalence_result import Equivalence, StepComparison
 from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
-from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import Exchange, trainable
@@ -43,6 +42,7 @@ from weft.patterns.training.rng_state import (
     seed_torch,
     set_host_rng_state,
 )
+from weft.patterns.training.task_device import assign_device, build_model
 from weft.patterns.update import Update
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 from weft.task import Parameters, Task
@@ -139,10 +139,11 @@ class ReferenceLoop:
     def __init__(self, order: EquivalenceRequest, task: Task) -> None:
         config, self.loop, self.task = order.config, order.loop, task
         self.device = worker_device(order.facts, 0)
+        assign_device(task, self.device)
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
         seed_everything(key_int(config.seed, "init"))
-        self.model = place_model(task.model(), self.device, order.facts.casting)
+        self.model = build_model(task, self.device, order.facts.casting)
         self.params = trainable(self.model)
         self.optimizer = task.optimizer(Parameters(self.params))
         self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)

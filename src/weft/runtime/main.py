@@ -30,6 +30,7 @@ from weft.patterns.context import Context, ElasticContext, Resume
 from weft.patterns.preflight.data_samples import require_same_data
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import worker_device
+from weft.patterns.training.task_device import explaining_device_errors
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
@@ -111,6 +112,7 @@ def find_checkpoint(seat: ProcessHandle) -> None:
         seat.send({"path": str(found.path), "step": found.step, **report})
 
 
+@explaining_device_errors()
 def work(seat: ProcessHandle) -> None:
     """Run one worker or server: connect to the other processes, load any checkpoint, and train until the run ends."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)

@@ -18,7 +18,7 @@ from weft.scripts.ddp.run import DDPRun
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.process import Process, this_process
-from weft.scripts.random_numbers import broadcast_random_state, seed_all, set_state
+from weft.scripts.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state
 from weft.scripts.spec import Request
 
 
@@ -74,7 +74,8 @@ def attach(
     if settings := process.spec and process.spec.trial:
         seed_all(0)
     rendezvous, link, recorder = connect(process, asked, insecure, "weft.attach")
-    set_state(broadcast_random_state(link))
+    on_gpu = gpu_generators(rendezvous.own_device())
+    set_state(broadcast_random_state(link, on_gpu), on_gpu)
     lockstep = Lockstep(link)
     trial = Trial(settings, lockstep, functools.partial(end_trial, process, lockstep)) if settings else None
 

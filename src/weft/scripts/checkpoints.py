@@ -30,7 +30,7 @@ from weft.resilience import checkpoint
 from weft.runtime.checkpointing import save_jointly, saving_pattern
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.lockstep import Call
-from weft.scripts.random_numbers import get_state, set_state
+from weft.scripts.random_numbers import get_state, gpu_generators, set_state
 from weft.scripts.script_state import is_generator, plain
 from weft.scripts.spec import say
 from weft.scripts.training import Training
@@ -87,7 +87,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         if link.rank == 0:
             part["unsaved"] = find_unsaved(training, list(others.values()), values)
             warn_of_unsaved(training, part["unsaved"])
-        part["random"] = {"state": get_state(gpu_generators(training)), "apart": training.has_own_rng}
+        part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.has_own_rng}
         if link.rank == 0:
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
         if link.rank == 0 or training.optimizers_differ:
@@ -111,7 +111,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
 
 
 def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str, Any]) -> list[str]:
-    covered = [*others, *training.optimizers, *gpu_generators(training), torch.default_generator]
+    covered = [*others, *training.optimizers, *gpu_generators(training.device), torch.default_generator]
     covered += [each.generator for each in others if isinstance(each, GeneratorState)]
     covered += [each for loader in others if type(loader) is PreparedLoader for each in loader.saved_objects()]
     iterators = [name for loader in others if type(loader) is PreparedLoader for name in loader.unsaved()]
@@ -127,10 +127,6 @@ def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
             "passed to run.prepare instead.",
             about="unsaved",
         )
-
-
-def gpu_generators(training: Training) -> list[torch.Generator]:
-    return [torch.cuda.default_generators[training.device.index]] if training.device.type == "cuda" else []
 
 
 def newest(training: Training, root: Path) -> Path | None:
@@ -184,7 +180,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     del kept[COMMON_PART]["optimizer"]
     training.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
     training.after_checkpoint()
-    set_state(own["random"]["state"], gpu_generators(training))
+    set_state(own["random"]["state"], gpu_generators(training.device))
     training.has_own_rng = own["random"]["apart"] if alike else link.rank == 0
     recorder.begin()
     recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)

@@ -24,6 +24,14 @@ from weft.patterns.training.rng_state import (
 State = list[Tensor]  # the state of Python and numpy, then torch's default generator, then any other generators
 
 
+def gpu_generators(device: torch.device) -> list[torch.Generator]:
+    """Return the default generator of ``device`` in a list, which is empty for the CPU."""
+    if device.type != "cuda":
+        return []
+    torch.cuda.init()  # type: ignore[no-untyped-call]
+    return [torch.cuda.default_generators[device.index]]
+
+
 def get_state(generators: Sequence[torch.Generator] = ()) -> State:
     return [host_rng_state(), *(each.get_state() for each in (torch.default_generator, *generators))]
 

@@ -31,6 +31,7 @@ from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import LocalBatch, are_close, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position
 from weft.scripts.loop_checks import BufferCheck, LossChecks, OtherOptimizers
+from weft.scripts.random_numbers import gpu_generators
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_state import UnsavedState
 
@@ -218,8 +219,9 @@ class Training:
         A random split of the data between epochs is then the same on all workers.
         """
         self.lockstep.agree(Call.SYNC)
-        self.link.broadcast([state := torch.get_rng_state()])
-        torch.set_rng_state(state)
+        for generator in (torch.default_generator, *gpu_generators(self.device)):
+            self.link.broadcast([state := generator.get_state()])
+            generator.set_state(state)
         self.has_own_rng = self.link.rank == 0
 
     def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:

@@ -26,15 +26,16 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import Request
 from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_map_style
 from weft.patterns.training.data_feed import as_indexable
+from weft.patterns.training.devices import choose_device
 from weft.patterns.training.exchange import trainable
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.parameters import ParameterWatcher
 from weft.patterns.training.replica import first_names, late_buffer_error
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import ModelBuffers
+from weft.patterns.training.task_device import assign_device, build_model
 from weft.privacy.accounting import Mechanism
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
 from weft.sites.server_model import describe_layers, describe_model
@@ -56,6 +57,7 @@ def load_private_task(ref: TaskRef, seed: int, file: SiteFile) -> tuple[Task, tu
     """Load the task and its datasets. Raise DataError if the site has too few examples."""
     task = load_task(ref)
     mark_private(task)
+    assign_device(task, choose_device(Config(task=ref, pattern="federated", device=file.device)).device)
     seed_everything(key_int(seed, "data"))
     try:
         train, test = task.data()
@@ -77,7 +79,7 @@ class SiteTrainer:
         self.task, (train, test) = task, _ = load_private_task(ref, offer.seed, file)
         seed_everything(key_int(offer.seed, "init"))
         device, name = torch.device(facts.device), type(task).__name__
-        self.model = place_model(task.model(), device, facts.casting)
+        self.model = build_model(task, device, facts.casting)
         self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
         self._check_model(running)
         self.withheld = self._withheld_tensors(running)

@@ -146,8 +146,9 @@ def class_weight_warning(who: str) -> str:
 
 @contextmanager
 def preserve_model_state(model: nn.Module) -> Iterator[None]:
-    """Restore the model's buffers and the CPU random generators on exit."""
-    with discard_buffer_writes(model), preserve_host_rng(), torch.random.fork_rng(devices=[]):
+    """Restore the model's buffers and the random generators on exit."""
+    gpus = {p.device.index for p in model.parameters() if p.is_cuda}
+    with discard_buffer_writes(model), preserve_host_rng(), torch.random.fork_rng(devices=gpus):
         yield
 
 

@@ -14,10 +14,12 @@ from torch import nn
 
 from weft.errors import Incompatible
 from weft.patterns.base import Pattern
+from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.preflight.trial_step import snapshot, written
 from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating, first_evaluation
+from weft.patterns.training.pictures import has_picture, picture_of
 from weft.task import Task, goals_of
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
@@ -53,6 +55,13 @@ def trial_evaluation(
     totals.add(sums)
     goals = goals_of(task, totals.summary())
     return EvaluationFindings(shapes, with_gradients, writes, goals, keeps)
+
+
+def check_picture(task: Task, model: nn.Module) -> None:
+    """Render the task's picture once, because the first evaluation may come only after training."""
+    if has_picture(task):
+        with preserve_model_state(model), evaluating(model):
+            picture_of(task, model)
 
 
 def metrics_warning(

@@ -17,6 +17,7 @@ from weft.patterns.preflight.dtypes import PROBE_EXAMPLES, choose
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchCollator
 from weft.patterns.training.running_buffers import saved_buffers
+from weft.patterns.training.task_device import place_modules
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
 
@@ -38,6 +39,7 @@ def make_model(
     check_complex(model, name)
     if saved:
         check_same_model({n: torch.empty(tuple(shape), device="meta") for n, shape in saved.items()}, model)
+    place_modules(task, model, device)
     casting, rounded = choose_casting(task, model.to(device), data, dtype)
     return place_model(model, None, casting), casting, rounded
 

@@ -20,9 +20,7 @@ from weft.task import Task, count_examples
 PART = 4  # examples in each half of a probe batch
 
 
-def carried_data(
-    task: Task, place: Callable[[nn.Module], nn.Module], load: Callable[[Indices], Any], examples: int
-) -> str:
+def carried_data(task: Task, build: Callable[[Task], nn.Module], load: Callable[[Indices], Any], examples: int) -> str:
     """Return the path of an attribute in which the loss stores something that depends on the batch, or "".
 
     Two batches each run on a new model and a shallow copy of the task, because an attribute may
@@ -32,7 +30,7 @@ def carried_data(
     def stored_after(batch: Any) -> dict[str, Any]:
         seed_everything(0)
         twin = copy.copy(task)
-        model = place(twin.model())
+        model = build(twin)
         attributes = AttributeState(twin, model)
         twin.loss(model, batch)
         return attributes.changed_values()

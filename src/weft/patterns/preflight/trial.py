@@ -28,7 +28,7 @@ from weft.patterns.preflight.data import Data, drop_small_clients, load_data, pr
 from weft.patterns.preflight.data_samples import samples_of
 from weft.patterns.preflight.gradient_averaging import gradient_averaging_warning
 from weft.patterns.preflight.loss import loss_weighting_warning, min_batch_size
-from weft.patterns.preflight.metrics import metrics_warning, trial_evaluation
+from weft.patterns.preflight.metrics import check_picture, metrics_warning, trial_evaluation
 from weft.patterns.preflight.model import eval_mode_warning, make_model, trainable
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
@@ -45,7 +45,6 @@ from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_s
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.preflight.written_parameters import parameter_write_warning
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
-from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
@@ -58,9 +57,11 @@ from weft.patterns.training.parameters import (
 )
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import BufferWriteDetector
+from weft.patterns.training.task_device import assign_device, build_model, explaining_device_errors
 from weft.task import Parameters, Task, count_examples
 
 
+@explaining_device_errors()
 def preflight(
     task: Task,
     pattern: Pattern,
@@ -84,6 +85,7 @@ def preflight(
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
+    assign_device(task, device)
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
@@ -112,7 +114,7 @@ def preflight(
     batch = batch_of(-(-config.batch // workers))
     carries = ""
     if pattern.workload.has_private_data:
-        carries = carried_data(task, partial(place_model, device=device, casting=casting), *probe_source(data, batches))
+        carries = carried_data(task, partial(build_model, device=device, casting=casting), *probe_source(data, batches))
     buffers = BufferWriteDetector(model, name)
     # With a single local batch, the optimizer may read whatever the loss has stored.
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
@@ -121,6 +123,8 @@ def preflight(
     test_batches = BatchLoader(data.test, task, device, casting)
     held_out = test_batches(np.arange(min(data.num_test, 2)))
     evaluation = trial_evaluation(task, pattern, model, params, held_out)
+    if not (pattern.capabilities.splits_model or task.private_data):  # such runs render no pictures
+        check_picture(task, model)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, batch, before_optimizer)
     running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
@@ -246,7 +250,7 @@ def preflight(
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
     if step.changes and workers > 1 and other is not None and not max_norm_warning(model, name, workers):
         # This check comes last, because it creates new models and the task may store them.
-        if text := parameter_write_warning(task, lambda: place_model(task.model(), device, casting), batch, other()):
+        if text := parameter_write_warning(task, lambda: build_model(task, device, casting), batch, other()):
             facts.warnings.append(text)
     return facts
 

@@ -159,7 +159,7 @@ def check_not_compiled(model: nn.Module, who: str) -> None:
 def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
     """Add a hint to a RuntimeError raised in this context if the task holds parameters outside its model.
 
-    Weft does not move or cast such parameters, which often causes device or dtype errors.
+    Weft does not cast such parameters, which often causes dtype errors.
     """
     try:
         yield
@@ -168,8 +168,8 @@ def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
         for key, value in vars(task).items():
             if isinstance(value, nn.Module) and any(id(p) not in own for p in value.parameters()):
                 error.add_note(
-                    f"The task has parameters of its own in self.{key}. They are not trained, and --device and "
-                    f"--dtype do not apply to them. {PUT_INTO_MODEL}"
+                    f"The task has parameters of its own in self.{key}. They are not trained, and --dtype does not "
+                    f"apply to them. {PUT_INTO_MODEL}"
                 )
         raise
 

@@ -45,6 +45,7 @@ from weft.patterns.training.rng_state import (
     set_host_rng_state,
 )
 from weft.patterns.training.running_buffers import discard_writes
+from weft.patterns.training.task_device import assign_device, place_modules
 from weft.patterns.update import Transform, Update, apply_all
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters, Task, count_examples
@@ -76,11 +77,13 @@ class Replica(WorkerModel):
             ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
             ctx.pattern.workload.num_local_batches(ctx.world),
         )
+        assign_device(task, ctx.device)
         seed_everything(key_int(config.seed, "data"))
         train, test = ctx.data or task.data()
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
         self.set_model(self._make_model(), type(task).__name__)
+        place_modules(task, self.model, ctx.device)
         self.parameters = ParameterWatcher(self.model, self.params, type(task).__name__)
         self.optimizer = self._make_optimizer()
         self.schedule = self._make_schedule()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import random
+import zlib
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -80,8 +81,9 @@ def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]
 
 
 def random_state() -> Hashable:
-    """Return the state of all global CPU generators, in order to detect whether code samples random numbers."""
-    return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state()))
+    """Return the state of the global generators, in order to detect whether code samples random numbers."""
+    of_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+    return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state(), *of_gpu))
 
 
 #: The generator types that a task may keep as attributes.
@@ -103,7 +105,9 @@ def generator_state(generator: Any) -> str:
 
 def set_generator_state(generator: Any, saved: str) -> None:
     state = json.loads(saved)
-    if isinstance(generator, torch.Generator):
+    if isinstance(generator, torch.Generator) and len(state) != len(generator.get_state()):
+        generator.manual_seed(zlib.crc32(bytes(state)))  # it was saved on a device type with another algorithm
+    elif isinstance(generator, torch.Generator):
         generator.set_state(torch.tensor(state, dtype=torch.uint8))
     elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 from torch.utils.data import Dataset
 
 from weft.comm.collectives import as_bytes
@@ -184,7 +185,7 @@ class AttributeState:
         if now.kind == SAVED:
             return ["own", now.content]
         if isinstance(value, Tensor):
-            return ["tensor", value.detach(), value.device.type != "cpu"]
+            return ["tensor", value.detach(), value.device.type == self.device.type]
         if isinstance(value, ARRAYS):
             try:
                 return ["array", torch.from_numpy(np.array(value)), isinstance(value, np.generic)]
@@ -206,7 +207,8 @@ class AttributeState:
         if isinstance(value, GENERATORS):
             return ["random", generator_state(value)]
         if now.kind == STATE_DICT:
-            return ["state_dict", value.state_dict()]
+            state = value.state_dict()
+            return ["state_dict", state, [at for at, t in tensors_by_path(state).items() if t.device != self.device]]
         before = was.parts or {} if was is not None and exists and not isinstance(value, set | frozenset) else {}
         parts, changes = children_of(value), []
         for key, mark in (now.parts or {}).items():
@@ -251,7 +253,7 @@ class AttributeState:
         if kind == "tensor":
             if isinstance(value, Tensor) and (value.shape, value.dtype) == (saved.shape, saved.dtype):
                 return value.copy_(saved)
-            return saved.to(self.device) if more[0] else saved
+            return self._placed(saved, value, is_with_model=more[0])
         if kind == "array":
             return saved.numpy()[()] if more[0] else saved.numpy()
         if kind == "enum":
@@ -263,10 +265,24 @@ class AttributeState:
                 set_generator_state(value, saved)
         elif kind == "state_dict":
             if has_state_dict(value):
-                value.load_state_dict(saved)
+                value.load_state_dict(self._placed_state(saved, value.state_dict(), *more))
         else:
             return saved
         return value
+
+    def _placed(self, saved: Tensor, replaced: Any, is_with_model: bool) -> Tensor:
+        """Move ``saved`` to the device of the tensor that it replaces, or else to the model's if it was saved there."""
+        return saved.to(replaced.device if isinstance(replaced, Tensor) else self.device if is_with_model else "cpu")
+
+    def _placed_state(self, saved: Any, replaced: Any, on_host: Sequence[str] = ()) -> Any:
+        """Apply ``_placed`` to a state dict. ``on_host`` has the paths of the tensors that were not with the model."""
+        before = tensors_by_path(replaced)
+
+        def placed(keys: KeyPath, leaf: Any) -> Any:
+            path = keystr(keys)
+            return self._placed(leaf, before.get(path), path not in on_host) if isinstance(leaf, Tensor) else leaf
+
+        return saved if self.device.type == "cpu" else tree_map_with_path(placed, saved)
 
     def _with_parts(self, value: Any, kind: str, changes: Any, gone: Any) -> Any:
         if type(value).__name__ != kind:
@@ -385,6 +401,10 @@ class SnapshotWalker:
 
     def _from_state_dict(self, value: Any) -> Snapshot:
         return Snapshot(STATE_DICT, (type(value).__name__, repr(fingerprint_state(value.state_dict()))))
+
+
+def tensors_by_path(state: Any) -> dict[str, Tensor]:
+    return {keystr(keys): leaf for keys, leaf in tree_leaves_with_path(state) if isinstance(leaf, Tensor)}
 
 
 def fingerprint_state(state: Any) -> Any:
