@@ -50,7 +50,7 @@ test-full: install
 
 .PHONY: test-flower
 test-flower: .venv-flower/.installed
-	.venv-flower/bin/pytest --tier unit,smoke,full,soak $(or $(TESTS),tests/cli tests/test_flower.py)
+	.venv-flower/bin/pytest --tier unit,smoke,full,soak $(or $(TESTS),tests/cli tests/test_flower.py tests/gpus/test_examples.py::test_the_flower_example)
 
 soak: install
 	$(PYTEST) --tier soak $(TESTS)

@@ -36,7 +36,7 @@ def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, patter
     """Return its result on each worker, or raise its first error. ``pattern`` has options, as in "localsgd every=2"."""
     statuses, _ = _fork(script, folder, workers, pattern)
     assert statuses == [0] * workers
-    found = [torch.load(folder / f"returned-{rank}", weights_only=False) for rank in range(workers)]
+    found = [torch.load(folder / f"returned-{rank}", "cpu", weights_only=False) for rank in range(workers)]
     if errors := [each for each in found if isinstance(each, Exception)]:
         raise min(errors, key=lambda error: isinstance(error, PeerLost))
     return found
@@ -67,11 +67,11 @@ def from_source(source: str) -> Callable[[], Any]:
     return script
 
 
-def init_process_group() -> None:
+def init_process_group(backend: str = "gloo") -> None:
     """What a script under ``on_workers`` calls in place of torch's function."""
     seat = this_process().seat
     store = torch.distributed.PrefixStore("script", seat.store)
-    torch.distributed.init_process_group("gloo", store=store, rank=seat.spec.member, world_size=seat.world)
+    torch.distributed.init_process_group(backend, store=store, rank=seat.spec.member, world_size=seat.world)
 
 
 class Launcher:

@@ -58,7 +58,7 @@ def train(folder, kind, launcher, name):
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
     assert "weft: warning" not in done.stderr
-    saved = load_file(folder / name / "model.safetensors") if kind == "trainer" else torch.load(folder / name)
+    saved = load_file(folder / name / "model.safetensors") if kind == "trainer" else torch.load(folder / name, "cpu")
     return saved.get("state_dict", saved)
 
 
