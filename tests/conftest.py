@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from hypothesis import settings
+from tests.support import gpus
 from tests.support.processes import SESSION_VARIABLE, fail_on_strays
 
 import weft
@@ -71,6 +72,20 @@ def with_hosts(request: pytest.FixtureRequest) -> Iterator[None]:
         fcntl.flock(lock, fcntl.LOCK_EX if mark.kwargs.get("alone") else fcntl.LOCK_SH)
         yield
         fcntl.flock(lock, fcntl.LOCK_UN)  # also for children that have it open
+
+
+@pytest.fixture(autouse=True)
+def with_gpus(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the processes of a ``gpus(n)`` test at least n GPUs, or skip the test. Hide the GPUs from all other tests."""
+    if (mark := request.node.get_closest_marker("gpus")) is None:
+        if gpus.real_gpus():
+            monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+        return
+    try:
+        for name, value in gpus.environment(*mark.args).items():
+            monkeypatch.setenv(name, value)
+    except gpus.NoGpus as why:
+        pytest.skip(str(why))
 
 
 @pytest.fixture(autouse=True)

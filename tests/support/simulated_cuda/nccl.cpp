@@ -1,0 +1,168 @@
+// A torch.distributed backend that stands in for NCCL. It checks its tensors as NCCL does, and sends their host memory through Gloo.
+//
+// Operations run in the background. Work::wait blocks the host, whereas NCCL blocks only the current stream. As in NCCL, messages have no tags,
+// and an operation that exceeds the group's timeout aborts the process.
+#include <ATen/ops/from_blob.h>
+#include <pybind11/functional.h>
+#include <pybind11/pybind11.h>
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
+
+#include <thread>
+
+PYBIND11_DECLARE_HOLDER_TYPE(T, c10::intrusive_ptr<T>, true)
+extern "C" void count_sync();
+
+namespace {
+using namespace c10d;
+using at::Tensor;
+using Tensors = std::vector<Tensor>;
+using WorkPtr = c10::intrusive_ptr<Work>;
+constexpr int ALL = -1;
+
+struct Pending final : Work {
+  Tensors outputs;
+  std::once_flag counted;
+  using Work::finish;
+
+  bool isCompleted() override { return std::call_once(counted, count_sync), Work::isCompleted(); }  // polling is waiting
+  bool wait(std::chrono::milliseconds timeout) override {
+    if (timeout != kNoTimeout) std::call_once(counted, count_sync);
+    return Work::wait(timeout);
+  }
+  Tensors result() override { return outputs; }
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
+    wait(kNoTimeout);
+    auto future = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+    future->markCompleted(outputs);
+    return future;
+  }
+};
+
+struct Nccl : Backend {
+  c10::intrusive_ptr<Backend> gloo;
+  std::function<void(int, int)> connect;  // (device index, peer or ALL); raises if two ranks use the same GPU
+  std::set<int> connected;
+  std::optional<at::Device> device;
+  std::shared_ptr<std::atomic<bool>> aborted = std::make_shared<std::atomic<bool>>(false);
+
+  Nccl(c10::intrusive_ptr<Backend> gloo, std::function<void(int, int)> connect)
+      : Backend(gloo->getRank(), gloo->getSize()), gloo(gloo), connect(connect) {}
+  const std::string getBackendName() const override { return "nccl"; }
+  void setSequenceNumberForGroup() override {}
+  uint64_t getSequenceNumberForGroup() override { return 0; }
+  void abort() override { *aborted = true, gloo.release(); }  // leaked, because destroying it would wait for stuck operations
+  void shutdown() override { gloo.reset(); }
+
+  Tensor host(const Tensor& t, int peer = ALL) {
+    TORCH_CHECK_WITH(DistBackendError, gloo, "NCCL communicator was aborted");
+    TORCH_CHECK_VALUE(t.is_cuda() && !t.is_sparse(), "Tensors must be CUDA and dense");
+    TORCH_CHECK_VALUE(t.is_non_overlapping_and_dense(), "Tensors must be contiguous");
+    TORCH_CHECK(!device || device == t.device(), "NCCL: a tensor on ", t.device(), " was passed to a group on ", *device);
+    device = t.device();
+    if (connected.insert(peer).second) connect(device->index(), peer);
+    return at::from_blob(t.data_ptr(), {t.numel()}, [storage = t.storage()](void*) {}, at::TensorOptions(t.dtype()));
+  }
+  Tensors host(const Tensors& all, int peer = ALL) {
+    Tensors views;
+    for (auto& t : all) views.push_back(host(t, peer));
+    return views;
+  }
+  std::vector<Tensors> host(const std::vector<Tensors>& lists) { return lists.empty() ? lists : std::vector<Tensors>(1, host(lists[0])); }
+
+  WorkPtr pending(WorkPtr work, Tensors outputs, Tensors averaged = {}) {
+    auto made = c10::make_intrusive<Pending>();
+    made->outputs = outputs;
+    std::thread([work, made, averaged, size = getSize(), aborted = aborted]() mutable {
+      std::exception_ptr failure;
+      try {
+        work->wait();
+        for (auto& t : averaged) t.div_(size);
+      } catch (const std::exception& error) {
+        if (!*aborted && std::string(error.what()).find("Timed out") != std::string::npos) std::abort();  // the watchdog
+        failure = std::make_exception_ptr(std::runtime_error(std::string("NCCL error: ncclRemoteError: ") + error.what()));
+      }
+      work.reset(), averaged.clear();
+      made->finish(failure);
+    }).detach();
+    return made;
+  }
+  // Gloo cannot average, so it sums and `pending` divides.
+  template <class Options, class Start> WorkPtr reducing(Tensors outputs, Options options, Start start) {
+    bool averages = options.reduceOp == ReduceOp::AVG;
+    if (averages) options.reduceOp = ReduceOp::SUM;
+    auto views = host(outputs);
+    return pending(start(views, options), outputs, averages ? views : Tensors{});
+  }
+
+  WorkPtr allreduce(Tensors& t, const AllreduceOptions& options) override {
+    return reducing(t, options, [&](auto& views, auto& o) { return gloo->allreduce(views, o); });
+  }
+  WorkPtr allreduce_coalesced(Tensors& t, const AllreduceCoalescedOptions& options) override {
+    return reducing(t, options, [&](auto& views, auto& o) { return gloo->allreduce_coalesced(views, o); });
+  }
+  WorkPtr reduce(Tensors& t, const ReduceOptions& options) override {
+    return reducing(t, options, [&](auto& views, auto& o) { return gloo->reduce(views, o); });
+  }
+  WorkPtr reduce_scatter_tensor_coalesced(Tensors& to, Tensors& from, const ReduceScatterOptions& options) override {
+    auto given = host(from);
+    return reducing(to, options, [&](auto& views, auto& o) { return gloo->reduce_scatter_tensor_coalesced(views, given, o); });
+  }
+  WorkPtr _reduce_scatter_base(Tensor& to, Tensor& from, const ReduceScatterOptions& options) override {
+    Tensors a{to}, b{from};
+    return reduce_scatter_tensor_coalesced(a, b, options);
+  }
+  WorkPtr allgather_into_tensor_coalesced(Tensors& to, Tensors& from, const AllgatherOptions& options) override {
+    auto a = host(to), b = host(from);
+    return pending(gloo->allgather_into_tensor_coalesced(a, b, options), to);
+  }
+  WorkPtr _allgather_base(Tensor& to, Tensor& from, const AllgatherOptions& options) override {
+    auto a = host(to), b = host(from);
+    return pending(gloo->_allgather_base(a, b, options), {to});
+  }
+  WorkPtr allgather(std::vector<Tensors>& to, Tensors& from, const AllgatherOptions& options) override {
+    auto a = host(to);
+    auto b = host(from);
+    return pending(gloo->allgather(a, b, options), to[0]);
+  }
+  WorkPtr gather(std::vector<Tensors>& to, Tensors& from, const GatherOptions& options) override {
+    auto a = host(to);
+    auto b = host(from);
+    return pending(gloo->gather(a, b, options), {});
+  }
+  WorkPtr scatter(Tensors& to, std::vector<Tensors>& from, const ScatterOptions& options) override {
+    auto a = host(to);
+    auto b = host(from);
+    return pending(gloo->scatter(a, b, options), to);
+  }
+  WorkPtr alltoall_base(Tensor& to, Tensor& from, std::vector<int64_t>& got, std::vector<int64_t>& sent, const AllToAllOptions& options) override {
+    auto a = host(to).view(to.sizes()), b = host(from).view(from.sizes());
+    return pending(gloo->alltoall_base(a, b, got, sent, options), {to});
+  }
+  WorkPtr broadcast(Tensors& t, const BroadcastOptions& options) override {
+    auto views = host(t);
+    return pending(gloo->broadcast(views, options), t);
+  }
+  WorkPtr send(Tensors& t, int peer, int) override {
+    auto views = host(t, peer);
+    return pending(gloo->send(views, peer, 0), t);
+  }
+  WorkPtr recv(Tensors& t, int peer, int) override {
+    auto views = host(t, peer);
+    return pending(gloo->recv(views, peer, 0), t);
+  }
+  WorkPtr barrier(const BarrierOptions& options) override { return count_sync(), pending(gloo->barrier(options), {}); }
+};
+
+// DistributedDataParallel requires a timer for its device, but uses it only for statistics.
+struct NoTimer final : Timer {
+  explicit NoTimer(c10::Device) {}
+  std::optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+C10_REGISTER_TYPED_CLASS(TimerRegistry, c10::kCUDA, NoTimer)
+}  // namespace
+
+PYBIND11_MODULE(simulated_cuda, module) {
+  pybind11::class_<Nccl, c10::intrusive_ptr<Nccl>, Backend>(module, "Nccl")
+      .def(pybind11::init<c10::intrusive_ptr<Backend>, std::function<void(int, int)>>());
+}
