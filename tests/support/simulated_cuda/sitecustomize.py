@@ -157,7 +157,12 @@ def replace_kernels(torch, library):
         library.resize_storage(ctypes.c_void_p(storage._cdata), ctypes.c_size_t(nbytes))
         return storage
 
-    torch.UntypedStorage.resize_ = resize
+    def to(storage, *, device, non_blocking=False):
+        """Used by ``torch.load``. The CPU build cannot construct a CUDA storage directly."""
+        as_bytes = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+        return as_bytes.to(device, non_blocking=non_blocking).untyped_storage()
+
+    torch.UntypedStorage.resize_, torch.UntypedStorage.to = resize, to
     kernels = torch.cuda._simulated_kernels = torch.library.Library("aten", "IMPL")
     kernels.impl("_thnn_fused_gru_cell", gru_cell, "AutogradCUDA")
     kernels.impl("_thnn_fused_lstm_cell", lstm_cell, "AutogradCUDA")
