@@ -81,6 +81,7 @@ def test_a_task(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     if name == "fine_tune.py":
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+        monkeypatch.setenv("USE_HUB_KERNELS", "NO")  # on GPUs, transformers would download kernels
         pytest.importorskip("peft")
         save_model("bert", Path("bert"))
         save_texts(Path("texts.csv"))

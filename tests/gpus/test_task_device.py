@@ -1,5 +1,6 @@
 """``Task.device``, and the modules and tensors that a task keeps outside its model."""
 
+import json
 import shutil
 
 import pytest
@@ -126,15 +127,19 @@ class Remembering(Equipped):
         return loss * (self.last + state["mean"]).mean() / (state["count"].item() + self.history.sum().item())
 
 
-def test_attributes_resume_on_either_type_of_device(tmp_path):
+def test_attributes_resume_on_either_type_of_device(tmp_path, monkeypatch):
     expected = train_plainly(Remembering(), steps=6, batch=24, run_seed=3)
-    train(tmp_path, Remembering(), 1, **SETTINGS, save_every=1, keep=9)
+    train(tmp_path, Remembering(), 1, **SETTINGS | {"device": "auto"}, save_every=1, keep=9)
     for step, device in ((4, "cuda"), (2, "cpu"), (4, "cuda")):  # the last checkpoint is from the CPU
         for path in (tmp_path / "run" / "checkpoints").iterdir():
             if int("".join(filter(str.isdigit, path.name))) > step:
                 shutil.rmtree(path)
         (tmp_path / "run" / "result.json").unlink()
-        result = weft.resume(tmp_path / "run", task=Remembering(), device=device)
+        with monkeypatch.context() as patch:
+            if device == "cpu":
+                patch.setenv("CUDA_VISIBLE_DEVICES", "")
+            result = weft.resume(tmp_path / "run", task=Remembering())
+        assert json.loads((tmp_path / "run" / "plan.json").read_text())["members"][0]["device"].startswith(device)
         assert result.resumed_at == step
         assert distance(final_parameters(result.run_dir), expected) < EQUAL
     assert result.model(task=Remembering())[0].weight.is_cpu

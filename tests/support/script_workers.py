@@ -109,6 +109,7 @@ def _fork(
 
     def work(rank: int, scratch: Path) -> None:
         gc.freeze()  # a checkpoint searches all objects for schedulers, and must not find those of other tests
+        torch.set_num_threads(1)  # rebuilds the thread pool, for which the autograd threads of GPUs would race
         os.chdir(folder)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         this_process.cache_clear()

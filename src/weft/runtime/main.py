@@ -51,9 +51,10 @@ def learn_facts(seat: ProcessHandle) -> None:
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
-    facts = preflight(
-        task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus, job.is_checked
-    )
+    with explaining_device_errors():
+        facts = preflight(
+            task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus, job.is_checked
+        )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
@@ -112,7 +113,6 @@ def find_checkpoint(seat: ProcessHandle) -> None:
         seat.send({"path": str(found.path), "step": found.step, **report})
 
 
-@explaining_device_errors()
 def work(seat: ProcessHandle) -> None:
     """Run one worker or server: connect to the other processes, load any checkpoint, and train until the run ends."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
@@ -202,7 +202,8 @@ def work(seat: ProcessHandle) -> None:
                 remembered=seat.before,
             ),
         )
-        drive(resolve(role.entry)(context), saver, world, context.scoreboard, spans)
+        with explaining_device_errors():
+            drive(resolve(role.entry)(context), saver, world, context.scoreboard, spans)
 
 
 def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboard:

@@ -16,6 +16,7 @@ from weft.errors import CommError, ConfigError, PeerLost, TaskError, WeftError
 from weft.patterns import registry
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_options import Privacy, Secure
+from weft.patterns.training.task_device import explaining_device_errors
 from weft.sites import messages
 from weft.sites.messages import SMALL_BYTES, Finish, Offer, Request, Train
 from weft.sites.site import Site
@@ -77,7 +78,8 @@ def opened(path: Path, say: Say) -> Iterator[tuple[Site, Dialer]]:
 def task_errors() -> Iterator[None]:
     """Report an exception from the task's code as a TaskError, with its traceback."""
     try:
-        yield
+        with explaining_device_errors():
+            yield
     except (WeftError, OSError):
         raise
     except Exception as error:

@@ -57,11 +57,10 @@ from weft.patterns.training.parameters import (
 )
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import BufferWriteDetector
-from weft.patterns.training.task_device import assign_device, build_model, explaining_device_errors
+from weft.patterns.training.task_device import assign_device, build_model
 from weft.task import Parameters, Task, count_examples
 
 
-@explaining_device_errors()
 def preflight(
     task: Task,
     pattern: Pattern,

@@ -41,7 +41,8 @@ class Tape:
         """
         path = self.folder / "-".join(map(str, key))
         if not self.records:
-            return torch.load(path, weights_only=False) if path.exists() else None
+            to_own_gpu = {"cuda:0": "cuda"}  # the single process used the first GPU
+            return torch.load(path, to_own_gpu, weights_only=False) if path.exists() else None
         try:  # clone, because a view would be saved with its whole storage
             torch.save(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), value), path)
         except (TypeError, AttributeError, pickle.PicklingError):  # then workers use their own value
