@@ -31,8 +31,7 @@ train = TensorDataset(images[300:], labels[300:])
 sampler = DistributedSampler(train)
 loader = DataLoader(train, batch_size=16, sampler=sampler)
 net = nn.Sequential(nn.Linear(64, args.width), nn.BatchNorm1d(args.width), nn.ReLU(), nn.Linear(args.width, 10))
-net.to(device)
-model = DistributedDataParallel(net)
+model = DistributedDataParallel(net.to(device))
 optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
 
 for epoch in range(args.epochs):

@@ -75,7 +75,7 @@ OTHERS = [
         (script, pattern)
         for script in (attached, unmodified)
         for pattern in (
-            "allreduce compress=powersgd:2:2",
+            "allreduce compress=powersgd:2",
             "localsgd every=2 outer=diloco compress=int8",
             "gossip every=2",
         )
@@ -118,7 +118,7 @@ def check_resumes(folder, patterns):
 
 RESUMED = [
     ["allreduce compress=topk:0.1"],
-    ["allreduce", "allreduce compress=powersgd:2:2", "localsgd every=3 outer=diloco compress=int8", "gossip rule=tracking"],
+    ["allreduce", "allreduce compress=powersgd:2", "localsgd every=3 outer=diloco compress=int8", "gossip rule=tracking"],
 ]
 
 

@@ -21,7 +21,7 @@ LAUNCH = [sys.executable, "-m", "weft", "launch", "--standalone"]
 UNUSED = "register_parameter('unused', torch.nn.Parameter(torch.ones(3)))"
 #: For each example: the edits that add an unused parameter, and the arguments of a short run.
 KINDS = {
-    "ddp": ({"model = DistributedDataParallel(net)": f"net.{UNUSED}\nmodel = DistributedDataParallel(net, find_unused_parameters=True)"}, "--epochs 2"),
+    "ddp": ({"model = DistributedDataParallel(net.to(device))": f"net.{UNUSED}\nmodel = DistributedDataParallel(net.to(device), find_unused_parameters=True)"}, "--epochs 2"),
     "accelerate": (
         {
             "import Accelerator": "import Accelerator, DistributedDataParallelKwargs as Options",
