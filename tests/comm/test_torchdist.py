@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,9 +12,9 @@ from tests.support.links import TRANSPORTS
 
 from weft.comm.link import Link
 from weft.comm.torch_distributed import INLINE_BYTES, TorchDistLink
-from weft.comm.torch_distributed.process_groups import wait_for_nccl
+from weft.comm.torch_distributed.process_groups import poll_gpu
 from weft.cost import SLOT_BYTES
-from weft.errors import CommError, ConfigError, DeadlineExceeded
+from weft.errors import CommError, ConfigError, DeadlineExceeded, PeerLost
 from weft.testing.conformance import assert_reduced, contribution
 
 
@@ -90,43 +89,36 @@ def test_what_torch_cannot_combine_is_not_blamed_on_a_rank() -> None:
         assert "was aborted" in outcome.get()
 
 
-class OnAGpu:
-    """Stands for NCCL's work, which ends ``after`` so many seconds of a clock that is made up: a look takes a microsecond."""
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """A fake clock that advances only while the code sleeps, by at least a microsecond."""
 
-    def __init__(self, after: float) -> None:
-        self.now, self.after, self.limits = 0.0, after, list[timedelta]()
+    def sleep(seconds: float) -> None:
+        clock.now += max(seconds, 1e-6)
 
-    def sleep(self, seconds: float) -> None:
-        self.now += max(seconds, 1e-6)
-
-    def is_completed(self) -> bool:
-        return self.now >= self.after
-
-    def wait(self, limit: timedelta) -> None:
-        """As torch's: it looks once a millisecond."""
-        self.limits.append(limit)
-        while not self.is_completed():
-            if self.now >= limit.total_seconds():
-                raise RuntimeError("Operation timed out!")
-            self.now += 1e-3
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, sleep=sleep)
+    monkeypatch.setattr("weft.comm.torch_distributed.process_groups.time", clock)
+    return clock
 
 
 @pytest.mark.parametrize("seconds", [0.0, 20e-6, 300e-6, 2e-3, 0.05, 3.0])
-def test_waiting_for_a_gpu_costs_hardly_more_than_its_work(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    work = OnAGpu(seconds)
-    monkeypatch.setattr(
-        "weft.comm.torch_distributed.process_groups.time", SimpleNamespace(monotonic=lambda: work.now, sleep=work.sleep)
-    )
-    wait_for_nccl(work, 10.0)
-    assert work.limits == [timedelta(seconds=10)], "torch tells what went wrong"
-    assert work.now - seconds <= 1e-6 + 0.011 * seconds
+def test_waiting_for_a_gpu_costs_hardly_more_than_its_work(clock: SimpleNamespace, seconds: float) -> None:
+    poll_gpu(lambda: clock.now >= seconds, lambda: False, 10.0, lambda: None)
+    assert 0 <= clock.now - seconds <= 1e-6 + 0.011 * seconds
 
 
-def test_waiting_for_a_gpu_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    work = OnAGpu(60.0)
-    monkeypatch.setattr(
-        "weft.comm.torch_distributed.process_groups.time", SimpleNamespace(monotonic=lambda: work.now, sleep=work.sleep)
-    )
+def test_waiting_for_nccl_has_a_timeout(clock: SimpleNamespace) -> None:
     with pytest.raises(RuntimeError, match="timed out"):
-        wait_for_nccl(work, 0.5)
-    assert work.now < 0.51
+        poll_gpu(lambda: False, lambda: False, 0.5, lambda: None)
+    assert 0.5 <= clock.now < 0.55
+
+
+def test_waiting_for_nccl_ends_when_a_rank_is_lost(clock: SimpleNamespace) -> None:
+    with pytest.raises(PeerLost):
+        poll_gpu(lambda: False, lambda: False, 60.0, lambda: PeerLost("gone", (1,)) if clock.now > 1 else None)
+    assert 1 < clock.now < 1.1
+
+
+def test_computing_on_a_gpu_may_outlast_the_timeout_and_the_other_ranks(clock: SimpleNamespace) -> None:
+    poll_gpu(lambda: clock.now >= 2, lambda: True, 0.5, lambda: PeerLost("gone", (1,)))
+    assert clock.now >= 2

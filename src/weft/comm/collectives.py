@@ -153,33 +153,37 @@ class RingLink(Link):
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
         """Replace each buffer with a weighted sum of the neighbors' buffers. See ``Link.mix``.
 
-        Contiguous CPU buffers are exchanged with the neighbors only, instead of being all-gathered.
+        The buffers are exchanged with the neighbors only, instead of being all-gathered.
         """
         import torch
 
-        if self.world == 1 or any(b.device.type != "cpu" or not b.is_contiguous() for b in buffers):
+        if self.world == 1:
             super().mix(buffers, takes, gives)
             return
+        staged = [b if b.is_cpu and b.is_contiguous() else b.detach().cpu().contiguous() for b in buffers]
         with self._call("mix", buffers) as call:
-            for pieces in _frames(buffers):
+            for pieces in _frames(staged):
                 came = {k: [torch.empty_like(piece) for piece in pieces] for k in takes if k != self.rank}
                 receives = {k: call.expect([as_bytes(piece) for piece in theirs]) for k, theirs in came.items()}
                 self._step(call, {k: [as_bytes(piece) for piece in pieces] for k in gives}, receives)
                 for n, piece in enumerate(pieces):
                     _add_up(piece, {k: theirs[n] for k, theirs in came.items()} | {self.rank: piece}, takes)
+        for buffer, mixed in zip(buffers, staged, strict=True):
+            if mixed is not buffer:
+                buffer.detach().copy_(mixed)
 
     def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        """Return the tensors of the ranks in ``takes``. CPU tensors are exchanged with the neighbors only."""
+        """Return the tensors of the ranks in ``takes``. They are exchanged with the neighbors only."""
         import torch
 
-        if self.world == 1 or tensor.device.type != "cpu":
+        if self.world == 1:
             return super().collect(tensor, takes, gives)
-        mine = tensor.detach().contiguous()
+        mine = tensor.detach().cpu().contiguous()
         came = {k: mine.clone() if k == self.rank else torch.empty_like(mine) for k in sorted(takes)}
         with self._call("collect", [mine]) as call:
             receives = {k: call.expect([as_bytes(t)]) for k, t in came.items() if k != self.rank}
             self._step(call, {k: [as_bytes(mine)] for k in gives}, receives)
-        return came
+        return {k: t.to(tensor.device) for k, t in came.items()}
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Gather every rank's tensor by sending this rank's tensor directly to all the others."""

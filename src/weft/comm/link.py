@@ -77,6 +77,30 @@ class Posted(NamedTuple):
     tensors: list[torch.Tensor]
 
 
+class GpuQueue(ABC):
+    """All-reduces of GPU tensors for which the host does not wait.
+
+    The calls are not compared between ranks, so make an ordinary call on the link before ``join``. That call reports a
+    rank that is missing or out of step.
+    """
+
+    @abstractmethod
+    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+        """Start an all-reduce after the work that is on the current stream. Do not use the buffers until ``join``."""
+
+    @abstractmethod
+    def join(self) -> None:
+        """Make the current stream wait for the all-reduces."""
+
+    @abstractmethod
+    def wait(self, event: torch.Event) -> None:
+        """Block until the GPU has reached ``event``. Raise CommError if a joined all-reduce does not finish."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Forget the all-reduces in progress."""
+
+
 class Link(ABC):
     rank: int
     world: int
@@ -84,6 +108,7 @@ class Link(ABC):
     traffic: Traffic
     transport: str  # the value of --link
     purpose: str = ""  # in a sub-link, the enclosing operation, which must match across ranks and appears in errors
+    queue: GpuQueue | None = None  # only with NCCL
 
     @property
     def error(self) -> CommError | None:
@@ -228,6 +253,13 @@ class Link(ABC):
         for start in range(0, max(1, mine.numel()), step):
             yield slice(start, min(start + step, mine.numel()))
 
+    def wait_for_gpu(self, event: torch.Event) -> None:
+        """Block until the GPU has reached ``event``, with a timeout for any all-reduce of ``queue`` before it."""
+        if self.queue is None:
+            event.synchronize()
+        else:
+            self.queue.wait(event)
+
     def barrier(self) -> None:
         import torch
 
@@ -260,7 +292,7 @@ class WrappedLink(Link):
 
     def __init__(self, link: Link) -> None:
         self.rank, self.world, self.deadline_s = link.rank, link.world, link.deadline_s
-        self.traffic, self.transport = link.traffic, link.transport
+        self.traffic, self.transport, self.queue = link.traffic, link.transport, link.queue
         self._link = link
 
     def allocate(self, numel: int, dtype: torch.dtype) -> torch.Tensor:

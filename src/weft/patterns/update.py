@@ -84,6 +84,12 @@ class ClipNorm(Transform):
 
     def __call__(self, update: Update) -> Update:
         tensors = update.tensors()
+        if self.norm is None and tensors and not tensors[0].is_cpu:  # reading the norm would wait for the GPU
+            import torch
+
+            factor = (self.max_norm / (_norm(tensors) + EPSILON)).clamp(max=1.0)
+            torch._foreach_mul_(tensors, factor)
+            return update
         total = norm(tensors) if self.norm is None else self.norm
         multiply(tensors, min(1.0, self.max_norm / (total + EPSILON)))
         return update
@@ -99,12 +105,15 @@ def multiply(tensors: Sequence[torch.Tensor], factor: float) -> None:
 
 def norm(tensors: Sequence[torch.Tensor]) -> float:
     """Return the L2 norm over all ``tensors``. The per-tensor norms are combined in float64."""
+    return float(_norm(tensors)) if tensors else 0.0
+
+
+def _norm(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     import torch
 
-    if not tensors:
-        return 0.0
     norms = torch._foreach_norm(list(tensors))
-    return float(torch.linalg.vector_norm(torch.stack([n.to(tensors[0].device, torch.float64) for n in norms])))
+    total: torch.Tensor = torch.linalg.vector_norm(torch.stack([n.to(tensors[0].device, torch.float64) for n in norms]))
+    return total
 
 
 def apply_all(chain: Sequence[Transform], update: Update) -> Update:

@@ -186,3 +186,12 @@ def test_processes_of_torchrun_compare_their_gpus_and_check_equivalence(tmp_path
     assert code == 0, err
     assert out.count("steps 4: equal to a single process within") == 2
     assert "cpu (auto)" in (tmp_path / "run" / "plan.json").read_text()
+
+
+def test_the_plan_names_an_accelerator_that_is_unused(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    show(0)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available: torch.device("mps"))
+    device, why = devices.choose_device(config_of())
+    assert (device.type, why) == ("cpu", "auto: the mps accelerator here is unused, because Weft supports only CUDA")
+    with pytest.raises(ConfigError, match="the mps accelerator here is unused"):
+        devices.choose_device(config_of(device="cuda"))

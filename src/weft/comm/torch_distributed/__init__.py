@@ -18,7 +18,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -26,7 +25,8 @@ from weft.comm.call_site import call_site
 from weft.comm.collectives import byte_view
 from weft.comm.framing import Meta
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic
-from weft.comm.torch_distributed.process_groups import ProcessGroups
+from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
+from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, flattened, torch_reduces
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch
 
@@ -75,6 +75,8 @@ class TorchDistLink(Link):
         self._groups = ProcessGroups(
             rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
         )
+        if backend == "nccl":
+            self.queue = StreamQueue(self._groups, self.traffic, world, self.deadline_s, self._guard)
 
     # Collectives
 
@@ -85,7 +87,7 @@ class TorchDistLink(Link):
             raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
         if self.world == 1:
             return
-        with self._call(f"all_reduce {op}", buffers) as call, _flattened(buffers) as flats:
+        with self._call(f"all_reduce {op}", buffers) as call, flattened(buffers) as flats:
             if sum(flat.nbytes for flat in flats) <= INLINE_BYTES:
                 slots = self._meet(call, _joined(flats))
                 start = 0
@@ -97,11 +99,11 @@ class TorchDistLink(Link):
             self._meet(call)
             works = []
             for flat in flats:
-                if _torch_reduces(flat):
+                if torch_reduces(flat):
                     self._count(self._ring_bytes(flat.nbytes))
                     works.append(self._groups.all_reduce(flat, op))
             for flat in flats:
-                if not _torch_reduces(flat):
+                if not torch_reduces(flat):
                     parts = self._gather_bytes(flat.view(torch.uint8), flat.nbytes)
                     flat.copy_(_combined([part.view(flat.dtype) for part in parts], op))
             self._wait(works)
@@ -159,7 +161,7 @@ class TorchDistLink(Link):
             raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         if self.world == 1:
             return
-        with self._call(f"broadcast from {root}", buffers) as call, _flattened(buffers) as flats:
+        with self._call(f"broadcast from {root}", buffers) as call, flattened(buffers) as flats:
             data = [flat.view(torch.uint8) for flat in flats]
             num_bytes = sum(d.numel() for d in data)
             if num_bytes <= INLINE_BYTES:
@@ -184,7 +186,7 @@ class TorchDistLink(Link):
         self.traffic.bytes_sent += num_bytes
         self.traffic.messages += 1
 
-    def _wait(self, works: list[Any]) -> None:
+    def _wait(self, works: list[Started]) -> None:
         self._groups.wait(works, self.deadline_s, self._describe_call)
 
     def _describe_call(self) -> str:
@@ -234,10 +236,9 @@ class TorchDistLink(Link):
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[Meta]:
         """Track one collective call. If the call fails, close the link and notify the other ranks."""
-        if self._error is not None:
-            raise self._error
-        if self._closed:
-            raise CommError(f"Cannot run {op}, because this process group has been closed.")
+        self._check_open(op)
+        if any(t.is_cuda for t in tensors):  # computing that is still queued is not communication time
+            self._wait_for_stream()
         self._seq += 1
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
@@ -256,6 +257,28 @@ class TorchDistLink(Link):
         finally:
             self.traffic.busy_s += time.monotonic() - begin - (self.traffic.wait_s - waited)
 
+    def _check_open(self, op: str) -> None:
+        if self._error is not None:
+            raise self._error
+        if self._closed:
+            raise CommError(f"Cannot run {op}, because this process group has been closed.")
+
+    def _wait_for_stream(self) -> None:
+        import torch
+
+        self.wait_for_gpu(torch.accelerator.current_stream().record_event())
+
+    @contextmanager
+    def _guard(self) -> Iterator[None]:
+        """Close the link and notify the other ranks if a call of the queue fails."""
+        self._check_open(QUEUED)
+        try:
+            with self._groups.blaming(lambda: QUEUED, self.deadline_s):
+                yield
+        except CommError as error:
+            self._fail(error)
+            raise
+
     def _fail(self, error: CommError) -> None:
         self._error = error
         self.close()
@@ -271,6 +294,8 @@ class TorchDistLink(Link):
         if self._closed:
             return
         self._closed = True
+        if self.queue is not None:
+            self.queue.close()
         self._groups.close(self._error)
 
 
@@ -325,27 +350,6 @@ class _Slot(NamedTuple):
     data: torch.Tensor  # (INLINE_BYTES,) uint8
 
 
-@contextmanager
-def _flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield one flat tensor per dtype and device, and copy the results back into ``buffers`` on exit."""
-    import torch
-
-    tensors = sorted((b.detach() for b in buffers if b.numel()), key=lambda t: (str(t.dtype), str(t.device)))
-    flats: list[torch.Tensor] = []
-    copied: list[tuple[list[torch.Tensor], torch.Tensor]] = []
-    for _, of_same_kind in groupby(tensors, key=lambda t: (t.dtype, t.device)):
-        group = list(of_same_kind)
-        if len(group) == 1 and group[0].is_contiguous():
-            flats.append(group[0].view(-1))
-        else:
-            flats.append(torch.cat([t.reshape(-1) for t in group]))
-            copied.append((group, flats[-1]))
-    yield flats
-    for group, flat in copied:
-        for tensor, part in zip(group, torch.split(flat, [t.numel() for t in group]), strict=True):
-            tensor.copy_(part.view(tensor.shape))
-
-
 def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     """Concatenate the bytes of ``flats`` on the CPU."""
     import torch
@@ -366,14 +370,6 @@ def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
         else:
             torch.maximum(total, part, out=total)
     return total
-
-
-def _torch_reduces(flat: torch.Tensor) -> bool:
-    """Return True if Gloo and NCCL can reduce this dtype. Other dtypes are gathered and reduced locally."""
-    import torch
-
-    known = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
-    return flat.dtype in (*known, torch.int64, torch.int32, torch.int8, torch.uint8)
 
 
 def _from_bytes(data: bytes) -> torch.Tensor:

@@ -64,7 +64,7 @@ class Peers:
 
         This waits up to ``GRACE_S`` for the other ranks' reports.
         """
-        late = "timed out" in str(error).lower()
+        late = any(word in str(error).lower() for word in ("timed out", "timeout"))
         self._note("failing", "")
         until = time.monotonic() + GRACE_S
         while True:

@@ -6,10 +6,11 @@ Torch's errors name at most a socket. The errors raised here name the ranks at f
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.endpoint import ranks_are
 from weft.comm.link import Op
@@ -26,15 +27,27 @@ LOOK_S = 0.03  # interval between checks for lost ranks
 _ABANDONED: list[Any] = []
 
 
+class Started(NamedTuple):
+    """An asynchronous collective."""
+
+    work: Any
+    uses_nccl: bool
+
+
+def watchdog_timeout(deadline_s: float) -> timedelta:
+    """Return the timeout for NCCL's watchdog, which aborts the process. Weft's own error has to come first."""
+    return timedelta(seconds=2 * deadline_s + 60)
+
+
 class ProcessGroups:
     """A Gloo process group and, for the "nccl" backend, an NCCL group of the same ranks for GPU tensors.
 
-    The collectives are asynchronous and return a Work to pass to ``wait``. See ``TorchDistLink`` for ``store`` and
+    The collectives are asynchronous and return a handle to pass to ``wait``. See ``TorchDistLink`` for ``store`` and
     ``host``.
 
     Args:
         join_s: Timeout for all ranks to connect, in seconds.
-        call_s: Timeout that torch applies to each collective, in seconds.
+        call_s: Timeout that Gloo applies to each collective, in seconds.
     """
 
     def __init__(
@@ -68,7 +81,7 @@ class ProcessGroups:
             ) from error
         if backend == "nccl":
             options = dist.ProcessGroupNCCL.Options()
-            options._timeout = timeout
+            options._timeout = watchdog_timeout(call_s)
             self._nccl = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", self._store), rank, world, options)
 
     def _connect_gloo(self, rank: int, world: int, host: str | None, timeout: timedelta) -> Any:
@@ -80,45 +93,70 @@ class ProcessGroups:
         options._timeout = timeout
         return dist.ProcessGroupGloo(self._store, rank, world, options)
 
-    def _group_of(self, tensor: torch.Tensor) -> Any:
-        return self._nccl if tensor.is_cuda and self._nccl is not None else self._gloo
+    def _start(self, tensor: torch.Tensor, method: str, *args: Any) -> Started:
+        uses_nccl = tensor.is_cuda and self._nccl is not None
+        return Started(getattr(self._nccl if uses_nccl else self._gloo, method)(*args), uses_nccl)
 
-    def all_reduce(self, flat: torch.Tensor, op: Op) -> Any:
+    def all_reduce(self, flat: torch.Tensor, op: Op) -> Started:
         dist = _torch_distributed()
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX
-        return self._group_of(flat).allreduce([flat], options)
+        return self._start(flat, "allreduce", [flat], options)
 
-    def all_gather(self, gathered: torch.Tensor, mine: torch.Tensor) -> Any:
+    def all_gather(self, gathered: torch.Tensor, mine: torch.Tensor) -> Started:
         """Start an all-gather of the tensor ``mine`` into ``gathered``.
 
         All ranks must pass tensors of the same size.
         """
-        return self._group_of(mine)._allgather_base(gathered, mine)
+        return self._start(mine, "_allgather_base", gathered, mine)
 
-    def broadcast(self, flat: torch.Tensor, root: int) -> Any:
+    def broadcast(self, flat: torch.Tensor, root: int) -> Started:
         options = _torch_distributed().BroadcastOptions()
         options.rootRank, options.rootTensor = root, 0
-        return self._group_of(flat).broadcast([flat], options)
+        return self._start(flat, "broadcast", [flat], options)
 
-    def wait(self, works: list[Any], deadline_s: float, describe_call: Callable[[], str]) -> None:
+    @contextmanager
+    def blaming(self, describe_call: Callable[[], str], deadline_s: float) -> Iterator[None]:
+        """Convert torch's communication errors to a CommError that names the ranks at fault."""
+        import torch
+
+        try:
+            yield
+        except torch.OutOfMemoryError:
+            raise
+        except RuntimeError as error:
+            raise self._peers.blame(error, describe_call(), deadline_s) from error
+
+    def wait(self, works: list[Started], deadline_s: float, describe_call: Callable[[], str]) -> None:
         """Wait for all ``works`` to finish, and empty the list even if one fails.
 
         Otherwise a traceback could keep a Work alive, and with it the group's sockets. Those sockets must close,
         because that is the only way some ranks learn of a failure.
         """
-        try:
-            while works:
-                if self._nccl is not None:
-                    wait_for_nccl(works[0], deadline_s)
-                else:
-                    self._wait_for_gloo(works, describe_call)
-                del works[0]
-        except RuntimeError as error:
-            works.clear()
-            raise self._peers.blame(error, describe_call(), deadline_s) from error
+        with self.blaming(describe_call, deadline_s):
+            try:
+                while works:
+                    if works[0].uses_nccl:
+                        self.wait_for_gpu(works[0].work.is_completed, works[:1], deadline_s, describe_call)
+                        works[0].work.wait(timedelta(seconds=deadline_s))  # raises the error, if there is one
+                    else:
+                        self._wait_for_gloo(works, describe_call)
+                    del works[0]
+            finally:
+                works.clear()
 
-    def _wait_for_gloo(self, works: list[Any], describe_call: Callable[[], str]) -> None:
+    def wait_for_gpu(
+        self, is_done: Callable[[], bool], works: Sequence[Started], deadline_s: float, describe_call: Callable[[], str]
+    ) -> None:
+        """Wait until ``is_done`` returns True, which depends on the NCCL operations ``works``."""
+        poll_gpu(
+            is_done,
+            lambda: all(started.work.is_completed() for started in works),
+            deadline_s,
+            lambda: self._interruption or self._peers.find_lost(describe_call()),
+        )
+
+    def _wait_for_gloo(self, works: list[Started], describe_call: Callable[[], str]) -> None:
         """Wait for the first of ``works``, while polling for lost ranks.
 
         Gloo occasionally misses a rank's death and then waits for its full timeout. A detected loss is raised only if
@@ -126,21 +164,20 @@ class ProcessGroups:
         """
         lost: CommError | None = None
         while True:
-            has_ended = works[0].is_completed()
+            has_ended = works[0].work.is_completed()
             try:
-                works[0].wait(timedelta(seconds=LOOK_S))
+                works[0].work.wait(timedelta(seconds=LOOK_S))
                 return
             except RuntimeError:
                 if has_ended:  # otherwise this may just be the poll timing out, even if the work is done by now
                     raise
             if lost is not None:
-                works.clear()
                 _ABANDONED.append(self._gloo)
                 raise lost
             lost = self._interruption or self._peers.find_lost(describe_call())
 
     def interrupt(self, error: CommError) -> None:
-        """Make a ``wait`` on Gloo raise ``error`` shortly. Call this from another thread."""
+        """Make a ``wait`` raise ``error`` shortly. Call this from another thread."""
         self._interruption = error
 
     def close(self, error: CommError | None) -> None:
@@ -154,19 +191,28 @@ class ProcessGroups:
         self._gloo = self._nccl = None  # stops their threads and closes their sockets
 
 
-def wait_for_nccl(work: Any, deadline_s: float) -> None:
-    """Wait until the GPU has finished ``work``.
+def poll_gpu(
+    is_done: Callable[[], bool],
+    has_communicated: Callable[[], bool],
+    deadline_s: float,
+    find_lost: Callable[[], CommError | None],
+) -> None:
+    """Poll until ``is_done`` returns True. Torch's own waits cannot be interrupted, or are too slow for small calls.
 
-    Without a timeout, ``work.wait`` returns as soon as the work is queued. With a timeout, it polls too slowly for
-    small exchanges. This function therefore does its own polling, and calls ``work.wait`` only at the end to raise any
-    error.
+    Until ``has_communicated`` returns True, a timeout raises RuntimeError, and a loss that persists for two checks is
+    raised. After that, the GPU is only computing, which may take any time.
     """
-    begin = now = time.monotonic()
-    while not work.is_completed() and now - begin < deadline_s:
-        waited = now - begin
-        time.sleep(0 if waited < SPIN_S else min(MAX_PAUSE_S, waited / 100))  # sleep(0) lets other threads run
-        now = time.monotonic()
-    work.wait(timedelta(seconds=deadline_s))
+    begin, checked_s = time.monotonic(), 0.0
+    lost: CommError | None = None
+    while not is_done():
+        waited_s = time.monotonic() - begin
+        if waited_s >= checked_s + LOOK_S and not has_communicated():
+            if lost is not None:
+                raise lost
+            if waited_s >= deadline_s:
+                raise RuntimeError("NCCL timed out")
+            lost, checked_s = find_lost(), waited_s
+        time.sleep(0 if waited_s < SPIN_S else min(MAX_PAUSE_S, waited_s / 100))  # sleep(0) lets other threads run
 
 
 def _torch_distributed() -> Any:

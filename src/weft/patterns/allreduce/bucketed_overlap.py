@@ -5,6 +5,8 @@ The backward pass reaches the last layers first, so their gradients can be sent 
 its gradients are ready and all earlier buckets have been sent. Gradients that this rank's examples did not produce are
 sent as zeros after the backward pass. The last bucket is never overlapped, and it carries the losses, weights and stop
 flags.
+
+On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it.
 """
 
 from __future__ import annotations
@@ -16,12 +18,13 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
-from weft.comm.link import Link
+from weft.comm.link import WORLD, Link
 from weft.cost import split_buckets
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
 
 
@@ -33,7 +36,7 @@ class BucketBuffers(FlatBuffers):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, bucket_bytes: int) -> None:
         super().__init__(params, link)
-        self.background = AsyncAllReduce(link)
+        self.background = link.queue or AsyncAllReduce(link)
         self.hidden = OverlappedTime(0.0, 0.0)  # time that the latest exchange spent in the background
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
@@ -88,8 +91,14 @@ class BucketBuffers(FlatBuffers):
         self.watching = False
         while self.num_sent < len(self.buckets) - 1:
             self._send_next_bucket()
-        self.hidden = self.background.join()
-        link.all_reduce([*self.buckets[-1], *beside])
+        if isinstance(self.background, AsyncAllReduce):
+            self.hidden = self.background.join()
+            link.all_reduce([*self.buckets[-1], *beside])
+        else:
+            self._send_next_bucket()
+            self.background.all_reduce([t for t in beside if not t.is_cpu])
+            link.all_reduce([t for t in beside if t.is_cpu])
+            self.background.join()
         self.num_sent = 0
         self.arrived.clear()
 
@@ -106,6 +115,8 @@ class OverlappedAllReduce(GradientAllReduce):
         self.bucket_bytes = bucket_bytes
         super().__init__(replica, link)
         replica.before_last_backward = self.flat.watch
+        if link.queue is not None and isinstance(replica, Replica):
+            replica.background_groups = [WORLD]  # the host's exchange overlaps with the GPU's backward pass
 
     def _make_buffers(self) -> BucketBuffers:
         dense = {n: p for n, p in self.replica.params.items() if n not in self.replica.sparse}
@@ -115,10 +126,17 @@ class OverlappedAllReduce(GradientAllReduce):
     def gradients(self, update: Update) -> Update:
         joined = super().gradients(update)
         report, hidden = self.replica.report, self.flat.hidden
+        if self.link.queue is not None and (exposed_s := self.replica.gpu_exchange_s) is not None:
+            report.wait_s = min(exposed_s, report.skew_s)
+            report.exchange_s = exposed_s - report.wait_s
         report.exchange_s -= hidden.busy_s  # count only the time that delayed the step
         report.wait_s -= hidden.wait_s
         report.hidden_s = hidden.busy_s + hidden.wait_s
         return joined
+
+    def flush(self) -> None:
+        if self.link.queue is not None:  # whatever reads the parameters next would wait without a timeout
+            self.link.wait_for_gpu(torch.accelerator.current_stream().record_event())
 
     def _to_copy(self, name: str) -> bool:
         return name not in self.flat.arrived

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
-from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, split_buckets
+from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, ring_all_reduce_bytes, split_buckets
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.aspects import (
     HELD_BACK,
@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 
 SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
-OVERLAP_TRANSPORTS = ("gloo", "tcp")  # transports that a background thread can use during the backward pass
+OVERLAP_TRANSPORTS = ("gloo", "tcp", "nccl")  # transports that can send during the backward pass
+GPU_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 #: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
 SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
     "shared_step": {"local": "--link shm", "inprocess": "--cluster local"},
@@ -144,7 +145,7 @@ class AllReduce(Pattern):
         metadata={
             "doc": (
                 "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
-                "several hosts."
+                "several hosts or on GPUs."
             )
         },
     )
@@ -223,7 +224,7 @@ class AllReduce(Pattern):
             return f"compress={self.compress} leaves little communication to hide"
         if self.combine.robust:
             return f"combine={self.combine.rule} needs complete gradients"
-        if self.overlap == "on":
+        if self.overlap == "on" or transport == "nccl":
             return ""
         if not facts.between_hosts:
             return "all workers run on one host, where it gains nothing"
@@ -233,7 +234,9 @@ class AllReduce(Pattern):
         """Return a copy with ``shared_step`` and ``overlap`` turned off."""
         return replace(self, shared_step="off", overlap="off")
 
-    def bucket_bytes(self, config: Config) -> int:
+    def bucket_bytes(self, config: Config, device: str = "cpu") -> int:
+        if device == "cuda":
+            return GPU_BUCKET_BYTES
         found = config.measured  # saved with the run, so a resumed run uses the same buckets
         known = found is not None and found.bytes_per_s > 0
         speed = LinkSpeed(found.latency_s, found.bytes_per_s) if found is not None and known else GIGABIT
@@ -242,7 +245,7 @@ class AllReduce(Pattern):
     def buckets(self, facts: Facts, config: Config) -> list[int]:
         """Return the size of each bucket in bytes, in sending order."""
         sizes = [p.nbytes for p in facts.params if p.trainable and not p.sparse]
-        return [sum(sizes[k] for k in part) for part in split_buckets(sizes, self.bucket_bytes(config))]
+        return [sum(sizes[k] for k in part) for part in split_buckets(sizes, self.bucket_bytes(config, facts.device))]
 
     def group_traffic(
         self,
@@ -251,11 +254,12 @@ class AllReduce(Pattern):
         bytes_for: Callable[[int, int], int],
         transport: str,
         steps: int = 0,
-        early: Sequence[int] = (),
+        early: Sequence[int] | None = None,
     ) -> LinkPlan | None:
         """Predict the all-reduce traffic per step in a group of ``workers`` workers, or return None for one worker.
 
         ``early`` lists the sizes in bytes of the gradient buckets that are sent separately during the backward pass.
+        It is None without overlap.
         """
         if workers == 1:
             return None
@@ -267,15 +271,19 @@ class AllReduce(Pattern):
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
             what += f", all-gathered and combined by {self.combine}"
+        elif self.compress == NONE and transport == "nccl" and early is not None:
+            nbytes = ring_all_reduce_bytes(sum(gradients.values()) + running - integers, workers) + bytes_for(
+                tail, workers
+            )
         elif self.compress == NONE:
-            nbytes = sum(bytes_for(n, workers) for n in early)
-            nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
+            nbytes = sum(bytes_for(n, workers) for n in early or ())
+            nbytes += bytes_for(sum(gradients.values()) - sum(early or ()) + running - integers + tail, workers)
         else:
             beside = running - integers + tail
             nbytes = CompressionPlan(self.compress, facts).bytes_sent(beside, workers, bytes_for, transport, steps)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
-            nbytes += bytes_for(integers, workers)
+            nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
         if any(p.sparse for p in facts.params):
             what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
@@ -368,9 +376,9 @@ class AllReduceCosts(CostModel[AllReduce]):
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
-        buckets = pattern.buckets(facts, config) if not pattern.why_not_overlapped(facts, config, transport) else []
+        early = None if pattern.why_not_overlapped(facts, config, transport) else pattern.buckets(facts, config)[:-1]
         steps = config.total_steps(facts.train_examples)
-        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets[:-1])
+        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, early)
         return [plan] if plan else []
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:

@@ -401,13 +401,14 @@ class GossipCosts(CostModel[Gossip]):
                 "and checkpoints"
             )
         total = config.total_steps(facts.train_examples)
+        full = once if pattern.compress == NONE else sum(facts.gradient_bytes.values()) + facts.running_bytes
         means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
         return [
             LinkPlan(
                 members=f"neighbors among {workers} peers in the graph {pattern.chosen_graph}",
                 transport=transport,
                 bytes_per_step=round(
-                    (1 - pattern.drop) * mean * (once + tail) / pattern.every + means * bytes_for(once, workers) / total
+                    (1 - pattern.drop) * mean * (once + tail) / pattern.every + means * bytes_for(full, workers) / total
                 ),
                 what=what,
             )

@@ -32,6 +32,7 @@ class BatchPlacer:
     def __init__(self, device: torch.device, casting: Casting) -> None:
         self.device, self.dtype, self.kept = device, dtype_of(casting), frozenset(casting.inputs)
         self._newest: Any = None  # the latest batch that has no tensors
+        self._copies = torch.Stream(device) if device.type == "cuda" else None
 
     def __call__(self, batch: Any, examples: int) -> Any:
         placed = self._place(batch, "", (examples, isinstance(batch, Tensor)))
@@ -41,7 +42,20 @@ class BatchPlacer:
 
     def tensor(self, tensor: Tensor, name: str) -> Tensor:
         is_cast = tensor.is_floating_point() and name not in self.kept
-        return tensor.to(self.device, self.dtype if is_cast else tensor.dtype)
+        dtype = self.dtype if is_cast else tensor.dtype
+        if self._copies is not None and is_plain_host_tensor(tensor):
+            return self._prefetch(tensor, dtype, self._copies)
+        return tensor.to(self.device, dtype)
+
+    def _prefetch(self, tensor: Tensor, dtype: torch.dtype, copies: torch.Stream) -> Tensor:
+        """Copy from pinned memory on a separate stream, while the GPU is still computing the previous step."""
+        pinned = torch.empty_like(tensor, dtype=dtype, pin_memory=True).copy_(tensor)
+        computes = torch.accelerator.current_stream(self.device)
+        with copies:
+            moved = pinned.to(self.device, non_blocking=True)
+        computes.wait_stream(copies)
+        moved.record_stream(computes)
+        return moved
 
     def _place(self, value: Any, name: str, made_of: tuple[int, bool]) -> Any:
         if isinstance(value, Tensor):
@@ -98,6 +112,11 @@ class BatchPlacer:
             TENSORLESS_BATCHES.pop(id(self._newest), None)
             self._newest, me = batch, weakref.ref(self)
             TENSORLESS_BATCHES[key] = (lambda: getattr(me(), "_newest", None)), examples
+
+
+def is_plain_host_tensor(tensor: Tensor) -> bool:
+    is_special = tensor.is_nested or tensor.is_quantized or tensor.requires_grad
+    return type(tensor) is Tensor and tensor.is_cpu and tensor.layout == torch.strided and not is_special
 
 
 def item_name(k: int) -> str:

@@ -47,7 +47,9 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
     asked = "device=cuda" if config.device == "cuda" else "link=nccl"
     remedy = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
     if not num:
-        raise ConfigError(f"{asked} requires a GPU, but torch sees no GPU here. Use {remedy}.")
+        raise ConfigError(
+            f"{asked} requires a GPU, but {_unused_accelerator() or 'torch sees no GPU here'}. Use {remedy}."
+        )
     if config.link == "nccl" and not has_nccl():
         raise ConfigError("--link nccl requires NCCL, but PyTorch was built without it. Use --link gloo or shm.")
     if shared and num < workers:
@@ -61,7 +63,7 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
 def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
     """Return the reason why ``device="auto"`` cannot use this host's GPUs, or "" if it can or the host has none."""
     if not num:
-        return ""
+        return _unused_accelerator()
     if pattern is not None and not pattern.capabilities.supports_gpus:
         return f"{pattern.name} runs only on CPUs"
     if config.link in CPU_ONLY_LINKS:
@@ -72,6 +74,16 @@ def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int
         return f"torch sees {_gpus(num)} here, but {workers} workers need one each"
     if workers > 1 and not has_nccl():
         return "this torch was built without NCCL, which multi-GPU training requires"
+    return ""
+
+
+def _unused_accelerator() -> str:
+    """Describe an accelerator that is present although CUDA is unavailable, or return "" if there is none."""
+    found = torch.accelerator.current_accelerator(check_available=True)
+    if found is not None and found.type != "cuda":
+        return f"the {found.type} accelerator here is unused, because Weft supports only CUDA"
+    if num := torch.cuda.device_count():
+        return f"torch cannot initialize CUDA on the {_gpus(num)} here (run `weft doctor`)"
     return ""
 
 

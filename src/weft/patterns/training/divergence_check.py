@@ -47,8 +47,10 @@ class DivergenceCheck:
             return 0.0
         options = [float(value) for each in options_of(self.replica.optimizer) for value in numeric_options(each)]
         params = self.replica.params.values() if self.has_copy else ()
-        some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)].double().cpu() for p in params]
-        numbers = torch.cat([torch.tensor(options, dtype=torch.float64), *some])
+        some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)].double() for p in params]
+        numbers = torch.tensor(options, dtype=torch.float64)
+        if some:
+            numbers = torch.cat([numbers, torch.cat(some).cpu()])
         self.size = float(numbers.abs().sum())
         return float(numbers.sum())
 

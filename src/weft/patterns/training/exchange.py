@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Literal
 
 import torch
@@ -36,6 +36,10 @@ class WorkerModel:
 
     optimizer: torch.optim.Optimizer
     optimizer_state: Callable[[], dict[str, Any]]
+    #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
+    background_groups: Collection[str] = ()
+    #: The GPU's latest time between a backward pass and the optimizer step, if it is measured.
+    gpu_exchange_s: float | None = None
 
     def __init__(self, ctx: Context) -> None:
         self.ctx, self.link, self.seed = ctx, ctx.link, ctx.config.seed

@@ -3,6 +3,7 @@
 The all-reduce carries the dense gradients, running buffers such as BatchNorm statistics, and a small float64 tensor
 called the tail. For each parameter, the tail counts the ranks that have a gradient. It also has one row of step
 statistics per rank (see ``NUM_COLUMNS``). Each rank fills in only its own row, so the sum gives every rank all rows.
+The tail is always in host memory, so reading it does not wait for a GPU.
 """
 
 from __future__ import annotations
@@ -88,7 +89,11 @@ class RunningBuffers:
             if not self.has_examples:  # its values are from an earlier step
                 for buffer in self.integers:
                     fill_lowest(buffer)
-            self.link.all_reduce(self.integers, op="max")
+            if (queue := self.link.queue) is None:
+                self.link.all_reduce(self.integers, op="max")
+            else:
+                queue.all_reduce(self.integers, op="max")
+                queue.join()
         if self.floats:
             if correction != 1.0:
                 torch._foreach_mul_(self.staged, correction)
@@ -143,7 +148,7 @@ class GradientAllReduce(Exchange):
         self.flat = self._make_buffers()
         if compress != NONE:
             self.writers = range(link.world)
-        self.tail = flat_buffer(link, tail_numel(link.world, len(self.position)), torch.float64, replica.ctx.device)
+        self.tail = link.allocate(tail_numel(link.world, len(self.position)), torch.float64)
         self.rows = self.tail[: link.world * NUM_COLUMNS].view(link.world, NUM_COLUMNS)
         self.presence = self.tail[link.world * NUM_COLUMNS :]
         self.running = self._make_running()
@@ -200,7 +205,7 @@ class GradientAllReduce(Exchange):
             late,
             self.divergence_check.own() if self.divergence_check else 0.0,
         )
-        self.rows[rank] = torch.tensor(own, dtype=torch.float64, device=self.tail.device)
+        self.rows[rank] = torch.tensor(own, dtype=torch.float64)
         touched = self._touched(update)
         if len(touched) == len(self.position):
             self.presence.fill_(1.0)
@@ -309,9 +314,7 @@ class GradientAllReduce(Exchange):
         """
         if self.last_local_update is None:
             return False
-        non_finite = torch.tensor(
-            float(not all(t.isfinite().all() for t in self.last_local_update.tensors())), device=self.tail.device
-        )
+        non_finite = torch.tensor(float(not all(t.isfinite().all() for t in self.last_local_update.tensors())))
         self.link.all_reduce([non_finite], op="max")
         return not non_finite
 

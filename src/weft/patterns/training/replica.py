@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -32,6 +32,7 @@ from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, mak
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
+from weft.patterns.training.gpu_clock import GpuClock
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ParameterWatcher
@@ -60,8 +61,6 @@ class Replica(WorkerModel):
     computes_jointly = False
     #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
-    #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
-    background_groups: Collection[str] = ()
     #: Why training must end before the last step. All ranks must set it in the same step.
     why_ended = ""
 
@@ -99,6 +98,7 @@ class Replica(WorkerModel):
         self.autocast = autocast == "bf16"
         self.attached = Update()  # the latest local update, whose entries alias the parameters' gradients
         self.spans = ctx.spans
+        self.gpu = GpuClock(ctx.device, ctx.link, ctx.spans is not None) if ctx.device.type == "cuda" else None
         seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
             state = ctx.resume.parts[COMMON_PART]
@@ -141,6 +141,8 @@ class Replica(WorkerModel):
         start = time.perf_counter()
         if (spans := self.spans) is not None:
             spans.step = self.step + 1
+        if (gpu := self.gpu) is not None:
+            gpu.lap("between steps")
         draw = self.feed.next()
         self.epoch_ended = draw.last
         is_alone = self.averaged_over == 1
@@ -157,18 +159,26 @@ class Replica(WorkerModel):
         self.drawn = weight
         r = self.report
         r.losses, r.weights, r.examples = [loss_sum], [weight], draw.total
-        r.data_s = data_s
-        r.compute_s = time.perf_counter() - start - data_s
+        if gpu is None:
+            r.data_s, r.compute_s = data_s, time.perf_counter() - start - data_s
+        else:
+            gpu.lap("compute")
+            laps = gpu.read()
+            r.data_s, r.compute_s = laps["data"], laps["compute"]
+            self.optimizer_step_s, self.gpu_exchange_s = laps["optimizer"], laps["exchange"]
         return update
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
         """Run forward and backward on a local batch. Return (loading time in seconds, summed loss, total weight)."""
-        spans, data_s, loss_sum, weight = self.spans, 0.0, 0.0, 0.0
+        spans, gpu, data_s, loss_sum, weight = self.spans, self.gpu, 0.0, 0.0, 0.0
+        losses: list[tuple[Tensor, float, Indices]] = []
         pieces = self._pieces(draw)
         last = max((k for k, indices in enumerate(pieces) if len(indices)), default=0)
         for k, indices in enumerate(pieces):
             loading = time.perf_counter()
             batch, n = self.load_weighted(indices)
+            if gpu is not None:
+                gpu.lap("data")
             loaded = time.perf_counter()
             data_s += loaded - loading
             if not n and not self.computes_jointly:
@@ -176,6 +186,7 @@ class Replica(WorkerModel):
             with self.precision():
                 loss = self._loss(batch) if n else self._uncounted_loss(batch)
             check_loss(loss, self.task)
+            losses.append((loss.detach() if gpu is None else gpu.fetch(loss), n, indices))
             share = n / self.total_examples
             if spans is not None:
                 spans.add("data", loading, loaded)
@@ -183,12 +194,17 @@ class Replica(WorkerModel):
             if k == last and self.before_last_backward is not None:
                 self.before_last_backward()
             loss.backward(gradient=None if share == 1.0 else torch.full_like(loss, share))
+            if gpu is not None:
+                gpu.lap("compute")
+            if spans is not None:
+                spans.add("backward", forwarded, time.perf_counter())
+        if gpu is not None:
+            gpu.wait()
+        for loss, n, indices in losses:
             loss_sum += (value := loss.item()) * n
             weight += n
             if not math.isfinite(value):
-                check_inputs(self, value, batch)
-            if spans is not None:
-                spans.add("backward", forwarded, time.perf_counter())
+                check_inputs(self, value, batch if indices is pieces[-1] else self.load_weighted(indices)[0])
         return data_s, loss_sum, weight
 
     def load_weighted(self, indices: Indices) -> tuple[Any, float]:
@@ -236,6 +252,9 @@ class Replica(WorkerModel):
     def apply(self, update: Update) -> None:
         """Apply the transforms, such as clipping, and then step the optimizer and the scheduler."""
         start = time.perf_counter()
+        gpu = self.gpu if self.gpu is not None and self.gpu.laps else None  # a subclass may time its own steps
+        if gpu is not None:
+            gpu.lap("exchange")
         if self.chain:
             update = apply_all(self.chain, update)
         if update is not self.attached or self.sparse:
@@ -244,8 +263,11 @@ class Replica(WorkerModel):
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
+        if gpu is not None:
+            gpu.lap("optimizer")
         ended = time.perf_counter()
-        self.optimizer_step_s = ended - start
+        if gpu is None:
+            self.optimizer_step_s = ended - start
         self.report.compute_s += self.optimizer_step_s
         if self.spans is not None:
             self.spans.add("optimizer", start, ended)

@@ -1,0 +1,99 @@
+"""All-reduces that NCCL runs in the background while the host and the GPU go on computing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from weft.comm.link import GpuQueue, Op, Traffic
+from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
+from weft.cost import ring_all_reduce_bytes
+
+if TYPE_CHECKING:
+    import torch
+
+
+class StreamQueue(GpuQueue):
+    """The queue of a link with NCCL.
+
+    Args:
+        guard: Returns a context that converts torch's errors and closes the link on failure.
+    """
+
+    def __init__(
+        self,
+        groups: ProcessGroups,
+        traffic: Traffic,
+        world: int,
+        deadline_s: float,
+        guard: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self._groups, self._traffic, self._world, self._deadline_s, self._guard = (
+            groups,
+            traffic,
+            world,
+            deadline_s,
+            guard,
+        )
+        self._queued: list[Started] = []
+        self._joined: list[Started] = []  # the latest works that the stream waits for; NCCL finishes them in order
+        self._copy_back = ExitStack()
+
+    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+        import torch
+
+        with self._guard():
+            for flat in self._copy_back.enter_context(flattened(buffers)):
+                sent = torch.view_as_real(flat) if flat.is_complex() else flat
+                if not torch_reduces(sent):  # such as bool and int16
+                    self._copy_back.callback(flat.copy_, sent := flat.long())
+                self._traffic.bytes_sent += ring_all_reduce_bytes(sent.nbytes, self._world)
+                self._traffic.messages += 1
+                self._queued.append(self._groups.all_reduce(sent, op))
+
+    def join(self) -> None:
+        with self._guard(), self._copy_back:
+            for started in self._queued:
+                started.work.wait()  # without a timeout, only the stream waits
+        self._joined, self._queued = self._queued or self._joined, []
+
+    def wait(self, event: torch.Event) -> None:
+        with self._guard():
+            self._groups.wait_for_gpu(event.query, self._joined, self._deadline_s, lambda: QUEUED)
+
+    def close(self) -> None:
+        self._queued, self._joined = [], []
+
+
+QUEUED = "an all-reduce on the GPU"
+
+
+@contextmanager
+def flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Yield one flat tensor per dtype and device, and copy the results back into ``buffers`` on exit."""
+    import torch
+
+    tensors = sorted((b.detach() for b in buffers if b.numel()), key=lambda t: (str(t.dtype), str(t.device)))
+    flats: list[torch.Tensor] = []
+    copied: list[tuple[list[torch.Tensor], torch.Tensor]] = []
+    for _, of_same_kind in groupby(tensors, key=lambda t: (t.dtype, t.device)):
+        group = list(of_same_kind)
+        if len(group) == 1 and group[0].is_contiguous():
+            flats.append(group[0].view(-1))
+        else:
+            flats.append(torch.cat([t.reshape(-1) for t in group]))
+            copied.append((group, flats[-1]))
+    yield flats
+    for group, flat in copied:
+        for tensor, part in zip(group, torch.split(flat, [t.numel() for t in group]), strict=True):
+            tensor.copy_(part.view(tensor.shape))
+
+
+def torch_reduces(flat: torch.Tensor) -> bool:
+    """Return True if Gloo and NCCL can reduce this dtype. Other dtypes are gathered and reduced locally."""
+    import torch
+
+    known = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
+    return flat.dtype in (*known, torch.int64, torch.int32, torch.int8, torch.uint8)
