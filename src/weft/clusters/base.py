@@ -103,12 +103,13 @@ class MemberSpec:
     incarnation: int = 0  # number of times this process has been respawned
     imports: tuple[str, ...] = ()  # modules to import once in the fork server, before forking
     streams: Streams | None = None
+    uses_gpu: bool = True  # False keeps the process on the CPU in a run on GPUs
 
     @property
     def device(self) -> str:
         """The device type chosen by the preflight check, or the configured one if that check has not run yet."""
         source = self.payload.get("facts") or self.payload.get("config") or {}
-        return str(source.get("device", "auto"))
+        return str(source.get("device", "auto")) if self.uses_gpu else "cpu"
 
 
 class ProcessHandle(ABC):

@@ -141,8 +141,7 @@ class PowerSgd(Codec):
         """
         if len(x) != self.numel:
             raise ValueError(f"The powersgd codec was built for {self.numel} elements, but got {len(x)}.")
-        if self._q is None:
-            self._q = self._first_q(x)
+        self._q = self._first_q(x) if self._q is None else self._q.to(x.device)  # a loaded Q is on the CPU
         first = self._scratch("first", self._p_numel + self._whole_numel, x.dtype, x.device)
         return first, first[: self._p_numel], first[self._p_numel :], self._q
 

@@ -117,7 +117,8 @@ def check(config: Config) -> None:
         raise Incompatible(
             "--link nccl requires GPUs, but the device is cpu. Use --device cuda, or choose --link gloo or --link shm."
         )
-    if config.device == "cuda" and config.link in ("shm", "tcp", "inproc", HIERARCHICAL):
+    is_cpu_link = config.link in ("shm", "tcp", "inproc", HIERARCHICAL)
+    if config.device == "cuda" and is_cpu_link and not pattern.capabilities.sends_from_host:
         raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
     if config.insecure and config.cluster not in WITH_AGENTS and not config.join_at:
         raise Incompatible(

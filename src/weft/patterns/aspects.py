@@ -77,6 +77,8 @@ class Capabilities:
     #: Workers hold parts of one model, and need a process each.
     splits_model: bool = False
     supports_gpus: bool = True
+    #: Workers on GPUs send copies of their tensors from host memory, so they use the links for CPUs instead of NCCL.
+    sends_from_host: bool = False
     #: Batch sizes can follow the workers' speeds (``--balance auto``), because each exchange carries their step times.
     supports_balancing: bool = False
     #: It has a ``combine`` option with rules that tolerate Byzantine workers or clients.

@@ -58,6 +58,7 @@ class Role:
         replicas: The number of consecutive processes that hold the same state, and so belong on different hosts.
         auto_restart: Whether a killed process is restarted. Unless ``tolerated`` is set, the whole run restarts.
         imports: The modules that the entry function imports when it is called.
+        uses_gpu: Whether each process gets a GPU in a run on GPUs. Otherwise it stays on the CPU and sees no GPU.
     """
 
     name: str
@@ -68,6 +69,7 @@ class Role:
     auto_restart: bool = False
     replicas: int = 1
     imports: tuple[str, ...] = ()
+    uses_gpu: bool = True
 
     @property
     def modules(self) -> tuple[str, ...]:

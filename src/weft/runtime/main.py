@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import torch
 
-from weft.clusters.base import ProcessHandle, resolve
+from weft.clusters.base import MemberSpec, ProcessHandle, resolve
 from weft.comm.endpoint import Endpoint
 from weft.comm.fault_injection import Fault, FaultyLink, strike
 from weft.comm.flight_recorder import recorder
@@ -29,7 +29,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.context import Context, ElasticContext, Resume
 from weft.patterns.preflight.data_samples import require_same_data
 from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.devices import worker_device
+from weft.patterns.training.devices import joiner_device, worker_device
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
@@ -117,7 +117,7 @@ def work(seat: ProcessHandle) -> None:
     config, rank = job.config, seat.spec.member
     assert job.facts is not None
     torch.set_num_threads(config.threads)
-    device = worker_device(job.facts, rank)
+    device = device_of(seat.spec, job)
     task = task_of(config)
     if rank and job.facts.samples:
         require_same_data(task, job.facts.samples, rank)
@@ -201,6 +201,14 @@ def work(seat: ProcessHandle) -> None:
             ),
         )
         drive(resolve(role.entry)(context), saver, world, context.scoreboard, spans)
+
+
+def device_of(spec: MemberSpec, job: Job) -> torch.device:
+    assert job.facts is not None
+    if job.joins is None:
+        return worker_device(job.facts, spec.member) if spec.uses_gpu else torch.device("cpu")
+    servers = sum(role.count for role in pattern_of(job.config).roles(job.config.workers) if not role.uses_gpu)
+    return joiner_device(job.facts, job.config, spec.member - servers)
 
 
 def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboard:

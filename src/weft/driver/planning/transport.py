@@ -96,7 +96,8 @@ def pick_transport(
 def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Session) -> TransportChoice:
     processes = len(enumerate_processes(pattern.roles(config.workers)))
     comes_and_goes = any(group.frames for group in pattern.groups(facts, config.workers))
-    transport, why = pick_transport(config, session, processes, facts.device, comes_and_goes)
+    device = "cpu" if pattern.capabilities.sends_from_host else facts.device
+    transport, why = pick_transport(config, session, processes, device, comes_and_goes)
     if comes_and_goes and config.link == cost.AUTO:
         transport = cost.endpoint_transport(transport)
         why = "workers may leave during the run"

@@ -89,7 +89,7 @@ class Attempt(SupervisedProcesses):
         )
         payload = msgspec.to_builtins(self.job)
         members = [
-            MemberSpec(m, role.name, "weft.runtime.main:work", payload, imports=role.modules)
+            MemberSpec(m, role.name, "weft.runtime.main:work", payload, imports=role.modules, uses_gpu=role.uses_gpu)
             for m, role in enumerate_processes(roles)
         ]
         self.tolerated = {role.name for role in roles if role.tolerated}

@@ -107,6 +107,7 @@ class Gossip(Pattern):
         has_peer_collectives=True,
         supports_robust_aggregation=True,
         is_elastic=True,
+        sends_from_host=True,
     )
     summary: ClassVar[str] = (
         "decentralized training: peers average their models with neighbors in a graph; no server, little traffic"

@@ -51,30 +51,30 @@ class EmbeddingLookup:
 
     @torch.no_grad()
     def _before(self, name: str, module: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> None:
-        rows = (args[0] if args else named["input"]).reshape(-1).unique().long()
+        rows = (args[0] if args else named["input"]).reshape(-1).unique().long().cpu()
         self.seen[name].append(rows)
         table = self.replica.params[name]
         for server, k, start, stop in self.places[name]:
             own = rows[(rows >= start) & (rows < stop)]
             if len(own):
                 values = self.connection.look(server, k, own - start, self.version)
-                table[own] = values.view(-1, *table.shape[1:])
+                table[own] = values.view(-1, *table.shape[1:]).to(table.device)
 
     def rows(self, update: Update) -> list[list[SparseRows]]:
         """Split the sparse gradients by server and table."""
         result: list[list[SparseRows]] = [[] for _ in self.connection.flats]
+        entries = {name: cast(Rows, update.entries[name]) for name in self.places}
+        on_host = {name: (entry.indices.cpu(), entry.values.cpu()) for name, entry in entries.items()}
         for server, flat in enumerate(self.connection.flats):
             for table in flat.tables:
                 name, start, stop = table.piece
-                entry = cast(Rows, update.entries[name])
-                if not torch.isin(entry.indices, torch.cat([*self.seen[name], entry.indices[:0]])).all():
+                indices, values = on_host[name]
+                if not torch.isin(indices, torch.cat([*self.seen[name], indices[:0]])).all():
                     raise TaskError(
                         f"{type(self.replica.task).__name__} uses rows of {name!r} that no nn.Embedding looked up, so "
                         "they were not fetched from the parameter server. Read the table through its module, or make "
                         "it dense (sparse=False)."
                     )
-                own = (entry.indices >= start) & (entry.indices < stop)
-                result[server].append(
-                    SparseRows(entry.indices[own] - start, entry.values[own].reshape(-1, table.width))
-                )
+                own = (indices >= start) & (indices < stop)
+                result[server].append(SparseRows(indices[own] - start, values[own].reshape(-1, table.width)))
         return result

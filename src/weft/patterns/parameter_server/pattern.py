@@ -91,7 +91,7 @@ class ParameterServer(ParameterServerOptions):
     name: ClassVar[str] = "ps"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(
-        is_elastic=True, supports_gpus=False, workers_run_optimizer=False
+        is_elastic=True, sends_from_host=True, workers_run_optimizer=False
     )
     summary: ClassVar[str] = (
         "parameter server: servers hold and update the parameters; for many, uneven or changing workers"
@@ -121,6 +121,7 @@ class ParameterServer(ParameterServerOptions):
                 tolerated=self.replicas > 1,
                 auto_restart=True,
                 replicas=self.replicas,
+                uses_gpu=False,
             ),
         )
 
@@ -145,7 +146,6 @@ class ParameterServer(ParameterServerOptions):
                     f"parameters ({', '.join(sparse)}). Use correction=rate instead."
                 )
         for asked, what, cure in (
-            (facts.device != "cpu", f"device {facts.device!r}", "Use --device cpu"),
             (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "Use --link tcp"),
             (config.collective != AUTO, f"collective {config.collective!r}", "Remove --collective"),
             (config.trace, "--trace", "Remove the option"),
@@ -186,7 +186,7 @@ class ParameterServer(ParameterServerOptions):
 
     def borrows(self, facts: Facts) -> bool:
         """Return True if workers on a server's host may use the parameters directly from its shared memory."""
-        return not (self.runs_ahead or facts.side_effects.writes_parameter)
+        return facts.device == "cpu" and not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
         """Return the size in bytes of the parameters that a worker reads from shared memory without copying them.
@@ -237,6 +237,10 @@ class ParameterServer(ParameterServerOptions):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
+        if facts.device != "cpu":
+            result.append(
+                "Workers compute gradients on GPUs. Servers hold the parameters and run the optimizer on CPUs."
+            )
         if facts.running:
             result.append(
                 "Running buffers (BatchNorm): each worker normalizes with its local batch, and the first server "

@@ -169,8 +169,9 @@ def flats(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Copy each 1-D source tensor into its target."""
-    large = LARGE if torch.get_num_threads() == 1 else math.inf  # PyTorch copies with all threads, NumPy with one
+    """Copy each 1-D source tensor into its target. Either may be on a GPU."""
+    uses_numpy = torch.get_num_threads() == 1 and all(t.is_cpu for t in (*targets[:1], *sources[:1]))
+    large = LARGE if uses_numpy else math.inf  # PyTorch copies with all threads, NumPy with one
     small = [k for k, target in enumerate(targets) if target.nbytes < large]
     if small:
         torch._foreach_copy_([targets[k] for k in small], [sources[k] for k in small])

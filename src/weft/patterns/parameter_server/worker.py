@@ -33,13 +33,15 @@ class ParameterTransfer:
 
     If ``borrows`` is true, the model's parameters may point directly into the shared memory of a server on the same
     host. The server updates that memory in place if all workers have released it, and otherwise updates a copy.
+
+    Copies to and from a GPU are blocking, so a buffer may be sent or released as soon as its copy returns.
     """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection, borrows: bool) -> None:
         self.replica, self.connection, self.borrows = replica, connection, borrows
         params = replica.params
         whole = {p.name for flat in connection.flats for p in flat.pieces if p.stop - p.start == params[p.name].numel()}
-        self.movable = {n: p for n, p in movable(params).items() if n in whole}
+        self.movable = {n: p for n, p in movable(params).items() if n in whole and p.is_cpu}
         self._nothing = {n: torch.zeros((), dtype=p.dtype).expand(p.shape) for n, p in self.movable.items()}
         self._versions: dict[str, int] = {}  # the version counters of the parameters that alias a receive buffer
         self.running = list(replica.running.values())

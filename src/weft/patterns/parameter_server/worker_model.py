@@ -15,7 +15,7 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError
 from weft.patterns.context import Context
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.training.attributes.extra_state import load_extra_state
+from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state
 from weft.patterns.training.data_feed import Feed, make_feed
 from weft.patterns.training.replica import Replica
 from weft.patterns.training.rng_state import seed_everything
@@ -80,7 +80,8 @@ class WorkerModel(Replica):
         own = dataclasses.replace(ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world))
         super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
         if ctx.resume is not None:  # servers only send tensors
-            load_extra_state(self.model, ctx.resume.parts[COMMON_PART].get("model", {}))
+            saved = ctx.resume.parts[COMMON_PART].get("model", {})
+            load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
         self.feeds = ShareFeeds(ctx, self.train)
         self.global_batch_size = 0
 

@@ -64,13 +64,14 @@ def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int
         return ""
     if pattern is not None and not pattern.capabilities.supports_gpus:
         return f"{pattern.name} runs only on CPUs"
-    if config.link in CPU_ONLY_LINKS:
+    sends_from_host = pattern is not None and pattern.capabilities.sends_from_host
+    if config.link in CPU_ONLY_LINKS and not sends_from_host:
         return f"link {config.link} supports only CPU tensors"
     if workers > 1 and config.cluster == "inprocess":
         return "in-process workers exchange only CPU tensors"
     if shared and num < workers:
         return f"torch sees {_gpus(num)} here, but {workers} workers need one each"
-    if workers > 1 and not has_nccl():
+    if workers > 1 and not (sends_from_host or has_nccl()):
         return "this torch was built without NCCL, which multi-GPU training requires"
     return ""
 
@@ -92,6 +93,23 @@ def worker_device(facts: Facts, rank: int) -> torch.device:
         )
     device = torch.device("cuda", place % num)
     torch.cuda.set_device(device)
+    return device
+
+
+def joiner_device(facts: Facts, config: Config, number: int) -> torch.device:
+    """Return the device of a worker that joins a run as its ``number``-th worker, counted from 0.
+
+    In a run on GPUs, workers take the GPUs that they see in turn. Without any, they use the CPU if the device is auto.
+    """
+    num = torch.cuda.device_count() if facts.device == "cuda" and torch.cuda.is_available() else 0
+    if not num and config.device == "cuda":
+        raise ConfigError(
+            "The run was started with --device cuda, but torch sees no GPU here. Join from a machine with a GPU, or "
+            "start the run with --device auto."
+        )
+    if not num:
+        return torch.device("cpu")
+    torch.cuda.set_device(device := torch.device("cuda", number % num))
     return device
 
 

@@ -23,6 +23,7 @@ from weft.machine.resource_usage import PeakMemory
 from weft.patterns.base import Pattern
 from weft.patterns.context import Context
 from weft.patterns.training.attributes.attribute_state import AttributeState
+from weft.patterns.training.attributes.extra_state import place_extra_state
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_loss
@@ -45,6 +46,7 @@ from weft.patterns.training.rng_state import (
     set_host_rng_state,
 )
 from weft.patterns.training.running_buffers import discard_writes
+from weft.patterns.training.saved_tensors import place_like
 from weft.patterns.update import Transform, Update, apply_all
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters, Task, count_examples
@@ -319,7 +321,7 @@ class Replica(WorkerModel):
         return dict(self.model.state_dict())
 
     def _load_model(self, state: Mapping[str, Any]) -> None:
-        self.model.load_state_dict(state)
+        self.model.load_state_dict(place_extra_state(self.model, state, self.ctx.device))
 
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
         load_optimizer_state_by_name(self.optimizer, self.params, state)
@@ -334,7 +336,7 @@ class Replica(WorkerModel):
         self._load_model(state["model"])
         self._load_optimizer(state["optimizer"])
         if self.schedule is not None and state["schedule"] is not None:
-            self.schedule.load_state_dict(state["schedule"])
+            self.schedule.load_state_dict(place_like(state["schedule"], self.schedule.state_dict(), self.ctx.device))
         load_chain(self.chain, state["chain"])
         self.feed.load_state_dict(meta["sampler"])
         self.feed.load_stream_state(state.get("stream"))

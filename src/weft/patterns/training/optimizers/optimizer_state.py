@@ -13,6 +13,7 @@ from torch import nn
 
 from weft.errors import CheckpointError, Incompatible
 from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
+from weft.patterns.training.saved_tensors import place_like
 from weft.resilience.checkpoint.state import encode
 
 
@@ -116,10 +117,11 @@ def load_optimizer_state_by_name(
         for number, own_group in enumerate(optimizer.param_groups)
         if group is own_group
     ]
+    current, device = optimizer.state_dict(), next((p.device for p in params.values()), torch.device("cpu"))
+    # torch moves only the per-parameter state to the parameters' device.
+    rest = place_like(dict(state) | {"state": {}, "param_groups": groups}, current, device)
     optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values
-        optimizer.state_dict()
-        | dict(state)
-        | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}, "param_groups": groups}
+        current | rest | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}}
     )
     for each, k, number in shared:
         each.param_groups[k] = optimizer.param_groups[number]
@@ -135,10 +137,14 @@ def _load_inner(
     saved: Mapping[str, Mapping[str, Any]],
 ) -> None:
     """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
-    for p in (p for group in inner.param_groups for p in group["params"] if id(p) in names):
+    for group, p in ((group, p) for group in inner.param_groups for p in group["params"] if id(p) in names):
         own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
         if own:
-            inner.state[p] = {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in own.items()}
+            on_cpu = () if group.get("fused") or group.get("capturable") else ("step",)  # as in torch's optimizers
+            inner.state[p] = {
+                k: v.to("cpu" if k in on_cpu else p.device, copy=True) if isinstance(v, torch.Tensor) else v
+                for k, v in own.items()
+            }
         elif p in outer.state:
             inner.state[p] = outer.state[p]
 
