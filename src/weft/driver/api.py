@@ -173,6 +173,7 @@ def resume(
     cluster: str | None = None,
     workers: int | None = None,
     hosts: str | Sequence[str] | None = None,
+    device: str | None = None,
     balance: str | None = None,
     link: str | None = None,
     port: int | None = None,

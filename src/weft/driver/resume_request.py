@@ -65,6 +65,8 @@ def resumed_config(
         )
     if cluster != config.cluster and ("cluster" in changed or HOSTS in (cluster, config.cluster)):
         changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
+    if changed.get("device") == "cpu" and config.link == "nccl":
+        changed.setdefault("link", "auto")
     if changed.get("workers") == 1:  # reset the settings that require several workers
         changed = {"link": "auto", "balance": "none", "collective": cost.AUTO} | changed
     if changed.get("link", "tcp") != "tcp":

@@ -38,7 +38,7 @@ SETTINGS: dict[str, Setting] = {
     "dtype": Setting(
         "Dtype of parameters and data: float32, float64, or auto to keep the task's dtypes.", resumes=False
     ),
-    "device": Setting("Device type: auto, cpu or cuda.", resumes=False),
+    "device": Setting("Device type: auto, cpu or cuda."),
     "partition": Setting(
         "How examples are assigned to workers: shuffle (reshuffled every epoch), random, stratified, contiguous, "
         "dirichlet:0.3, ...",

@@ -63,6 +63,24 @@ def test_gpus_are_used_where_each_worker_has_one(
     assert (found.device.type, found.why) == (device, why)
 
 
+@pytest.mark.parametrize("name", ["ps", "gossip"])
+def test_a_pattern_that_sends_from_host_memory_needs_no_nccl(show: Any, monkeypatch: Any, name: str) -> None:
+    show(2)
+    monkeypatch.setattr(devices, "has_nccl", lambda: False)
+    assert choose_device(config_of(link="tcp"), PATTERNS[name](), 2).device.type == "cuda"
+
+
+def test_workers_that_join_take_the_gpus_in_turn(show: Any) -> None:
+    facts = msgspec.structs.replace(facts_of(), device="cuda")
+    show(4)
+    assert [devices.joiner_device(facts, config_of(), number).index for number in (2, 3, 4)] == [2, 3, 0]
+    assert devices.joiner_device(facts_of(), config_of(), 2).type == "cpu"
+    show(0)
+    assert devices.joiner_device(facts, config_of(), 2).type == "cpu"
+    with pytest.raises(ConfigError, match="started with --device cuda, but torch sees no GPU here"):
+        devices.joiner_device(facts, config_of(device="cuda"), 2)
+
+
 @pytest.mark.parametrize("name", ["sharded", "pipeline", "tensor", "mesh"])
 def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -> None:
     show(8)

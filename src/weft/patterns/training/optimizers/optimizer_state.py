@@ -137,7 +137,7 @@ def _load_inner(
     saved: Mapping[str, Mapping[str, Any]],
 ) -> None:
     """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
-    for group, p in ((group, p) for group in inner.param_groups for p in group["params"] if id(p) in names):
+    for group, p in ((g, p) for g in inner.param_groups for p in g["params"] if id(p) in names):
         own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
         if own:
             on_cpu = () if group.get("fused") or group.get("capturable") else ("step",)  # as in torch's optimizers
