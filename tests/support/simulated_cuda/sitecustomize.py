@@ -151,6 +151,12 @@ def replace_kernels(torch, library):
         cell = f.sigmoid() * cell + i.sigmoid() * g.tanh()
         return o.sigmoid() * cell.tanh(), cell, given.new_empty(0)
 
+    def clone(storage):
+        """Used by ``copy.deepcopy``. The CPU build cannot construct a CUDA storage directly."""
+        return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).clone().untyped_storage()
+
+    torch.UntypedStorage.clone = clone
+
     def resize(storage, nbytes):
         if storage.device.type != "cuda":
             return torch._C.StorageBase.resize_(storage, nbytes)
