@@ -118,7 +118,12 @@ def check_resumes(folder, patterns):
 
 RESUMED = [
     ["allreduce compress=topk:0.1"],
-    ["allreduce", "allreduce compress=powersgd:2", "localsgd every=3 outer=diloco compress=int8", "gossip rule=tracking"],
+    [
+        "allreduce",
+        "allreduce compress=powersgd:2",
+        "localsgd every=3 outer=diloco compress=int8",
+        "gossip rule=tracking",
+    ],
 ]
 
 
