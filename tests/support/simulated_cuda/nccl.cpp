@@ -77,7 +77,7 @@ struct Nccl : Backend {
       std::exception_ptr failure;
       try {
         work->wait();
-        for (auto& t : averaged) t.div_(size);
+        for (auto& t : averaged) t.is_floating_point() ? t.div_(size) : t.div_(size, "trunc");
       } catch (const std::exception& error) {
         if (!*aborted && std::string(error.what()).find("Timed out") != std::string::npos) std::abort();  // the watchdog
         failure = std::make_exception_ptr(std::runtime_error(std::string("NCCL error: ncclRemoteError: ") + error.what()));
