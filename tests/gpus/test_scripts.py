@@ -75,6 +75,7 @@ OTHERS = [
         (script, pattern)
         for script in (attached, unmodified)
         for pattern in (
+            "allreduce overlap=on",
             "allreduce compress=powersgd:2",
             "localsgd every=2 outer=diloco compress=int8",
             "gossip every=2",

@@ -81,6 +81,7 @@ class Equipped(Regression):
             ("allreduce", {"check_equivalence": True}),
             (weft.Gossip(graph="complete"), {}),
             (weft.LocalSGD(every=1), {}),
+            ("ps", {}),
         ]
     ),
 )
@@ -127,18 +128,15 @@ class Remembering(Equipped):
         return loss * (self.last + state["mean"]).mean() / (state["count"].item() + self.history.sum().item())
 
 
-def test_attributes_resume_on_either_type_of_device(tmp_path, monkeypatch):
+def test_attributes_resume_on_either_type_of_device(tmp_path):
     expected = train_plainly(Remembering(), steps=6, batch=24, run_seed=3)
-    train(tmp_path, Remembering(), 1, **SETTINGS | {"device": "auto"}, save_every=1, keep=9)
+    train(tmp_path, Remembering(), 1, **SETTINGS, save_every=1, keep=9)
     for step, device in ((4, "cuda"), (2, "cpu"), (4, "cuda")):  # the last checkpoint is from the CPU
         for path in (tmp_path / "run" / "checkpoints").iterdir():
             if int("".join(filter(str.isdigit, path.name))) > step:
                 shutil.rmtree(path)
         (tmp_path / "run" / "result.json").unlink()
-        with monkeypatch.context() as patch:
-            if device == "cpu":
-                patch.setenv("CUDA_VISIBLE_DEVICES", "")
-            result = weft.resume(tmp_path / "run", task=Remembering())
+        result = weft.resume(tmp_path / "run", task=Remembering(), device=device)
         assert json.loads((tmp_path / "run" / "plan.json").read_text())["members"][0]["device"].startswith(device)
         assert result.resumed_at == step
         assert distance(final_parameters(result.run_dir), expected) < EQUAL

@@ -47,7 +47,8 @@ class Patches:
 
         if isinstance(owner, ModuleType):  # pickle looks a function up by these names
             patched.__module__, patched.__qualname__ = owner.__name__, name
-        self._originals.append((owner, name, original, patched))
+        # unlike getattr, vars keeps the descriptor that binds a C++ method to its instance
+        self._originals.append((owner, name, vars(owner).get(name, original), patched))
         setattr(owner, name, patched)
 
     def before(self, owner: Any, path: str, call: Callable[..., None]) -> None:

@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 from torch.utils.data import Dataset
 
 from weft.comm.collectives import as_bytes
@@ -36,6 +35,7 @@ from weft.patterns.training.attributes.object_parts import (
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.patterns.training.running_buffers import saved_buffers
+from weft.patterns.training.saved_tensors import place_like
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 
@@ -207,8 +207,7 @@ class AttributeState:
         if isinstance(value, GENERATORS):
             return ["random", generator_state(value)]
         if now.kind == STATE_DICT:
-            state = value.state_dict()
-            return ["state_dict", state, [at for at, t in tensors_by_path(state).items() if t.device != self.device]]
+            return ["state_dict", value.state_dict()]
         before = was.parts or {} if was is not None and exists and not isinstance(value, set | frozenset) else {}
         parts, changes = children_of(value), []
         for key, mark in (now.parts or {}).items():
@@ -253,7 +252,7 @@ class AttributeState:
         if kind == "tensor":
             if isinstance(value, Tensor) and (value.shape, value.dtype) == (saved.shape, saved.dtype):
                 return value.copy_(saved)
-            return self._placed(saved, value, is_with_model=more[0])
+            return saved.to(value.device if isinstance(value, Tensor) else self.device) if more[0] else saved
         if kind == "array":
             return saved.numpy()[()] if more[0] else saved.numpy()
         if kind == "enum":
@@ -265,24 +264,10 @@ class AttributeState:
                 set_generator_state(value, saved)
         elif kind == "state_dict":
             if has_state_dict(value):
-                value.load_state_dict(self._placed_state(saved, value.state_dict(), *more))
+                value.load_state_dict(place_like(saved, value.state_dict(), self.device))
         else:
             return saved
         return value
-
-    def _placed(self, saved: Tensor, replaced: Any, is_with_model: bool) -> Tensor:
-        """Move ``saved`` to the device of the tensor that it replaces, or else to the model's if it was saved there."""
-        return saved.to(replaced.device if isinstance(replaced, Tensor) else self.device if is_with_model else "cpu")
-
-    def _placed_state(self, saved: Any, replaced: Any, on_host: Sequence[str] = ()) -> Any:
-        """Apply ``_placed`` to a state dict. ``on_host`` has the paths of the tensors that were not with the model."""
-        before = tensors_by_path(replaced)
-
-        def placed(keys: KeyPath, leaf: Any) -> Any:
-            path = keystr(keys)
-            return self._placed(leaf, before.get(path), path not in on_host) if isinstance(leaf, Tensor) else leaf
-
-        return saved if self.device.type == "cpu" else tree_map_with_path(placed, saved)
 
     def _with_parts(self, value: Any, kind: str, changes: Any, gone: Any) -> Any:
         if type(value).__name__ != kind:
@@ -401,10 +386,6 @@ class SnapshotWalker:
 
     def _from_state_dict(self, value: Any) -> Snapshot:
         return Snapshot(STATE_DICT, (type(value).__name__, repr(fingerprint_state(value.state_dict()))))
-
-
-def tensors_by_path(state: Any) -> dict[str, Tensor]:
-    return {keystr(keys): leaf for keys, leaf in tree_leaves_with_path(state) if isinstance(leaf, Tensor)}
 
 
 def fingerprint_state(state: Any) -> Any:
