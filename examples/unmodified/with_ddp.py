@@ -19,7 +19,7 @@ parser.add_argument("--accumulate", type=int, default=1)
 parser.add_argument("--out", default="digits.pt")
 args = parser.parse_args()
 
-has_gpus = torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
+has_gpus = torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
 device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if has_gpus else "cpu")
 if has_gpus:
     torch.cuda.set_device(device)
