@@ -23,6 +23,7 @@ from weft.codecs.spec import CODECS
 from weft.config import RunFolder
 from weft.finished_run.difference import final_parameters
 from weft.patterns.gossip.graph import make_graph
+from weft.tasks.digits import DigitsMLP
 
 pytestmark = pytest.mark.multiprocess
 
@@ -111,7 +112,13 @@ def row(name, task, pattern, reference=None, *, workers=2, tier="soak", is_rando
 
 
 SPECS = ["bf16", "fp16", "int8", "qsgd:4", "topk:0.1", "randomk:0.1", "blocks:0.2", "sign", "dgc:0.1", "powersgd:2"]
-RULES = [Combine("median", f=1, nearest=True), Combine("trimmed", f=1), Combine("krum", f=1), Combine("geometric"), Combine("clip")]
+RULES = [
+    Combine("median", f=1, nearest=True),
+    Combine("trimmed", f=1),
+    Combine("krum", f=1),
+    Combine("geometric"),
+    Combine("clip"),
+]
 SGD, ADAMW, LARGE = Regression("plain"), Regression("adamw"), Broad()
 # fmt: off
 CASES = [
@@ -142,8 +149,9 @@ CASES = [
     row("federated-secure", Normed(), federated(secure=True)),
     *(
         row(f"federated-{rule.rule}-{attack}", SGD, federated(combine=rule, sample=CLIENTS), attack=attack, attackers=1)
-        for rule, attack in zip(RULES, ("label_flip", "ipm", "sign_flip", "alie", "nan"), strict=True)
+        for rule, attack in zip(RULES, ("alie", "ipm", "sign_flip", "alie", "nan"), strict=True)
     ),
+    row("federated-label_flip", DigitsMLP(), federated(local_steps=2), attack="label_flip", attackers=1),
     row("allreduce-unusual-state", Stateful(), AllReduce()),
     *(row(codec, LARGE, AllReduce(compress=codec), tier="full" if codec in SPECS[-3:] else "soak", is_random=codec == "qsgd:4") for codec in SPECS),
 ]

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 from tests.laws.test_privacy import Flat
+from tests.sites.test_processes import SITES, parties  # noqa: F401
 from tests.support.reference import distance
 from tests.support.sites import NAMES, Clinic, Consortium
 from tests.support.training import EQUAL, train
 
 from weft import Federated, Privacy
+from weft.finished_run.difference import final_parameters
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2)]
 
@@ -22,10 +24,22 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2)]
 def test_the_noise_is_as_large_as_on_cpus(tmp_path, level, secure):
     pattern = Federated(clients=5, rounds=4, privacy=Privacy(level, 2.0, clip=0.5), secure=secure)
     gpu, cpu = (
-        train(tmp_path / device, Flat("plain"), 2, pattern=pattern, steps=None, batch=16, device=device, cluster=cluster)
+        train(
+            tmp_path / device, Flat("plain"), 2, pattern=pattern, steps=None, batch=16, device=device, cluster=cluster
+        )
         for device, cluster in (("cuda", "local"), ("cpu", "inprocess"))
     )
-    assert gpu["weight"].std() == pytest.approx(cpu["weight"].std(), rel=0.04)
+    assert gpu["weight"].std().item() == pytest.approx(cpu["weight"].std().item(), rel=0.04)
+
+
+@pytest.mark.soak
+def test_site_commands_on_gpus_and_cpus_match_the_simulation(parties):  # noqa: F811
+    parties.serve("--quorum", "3")
+    for name, device in zip(SITES, ("cuda", "auto", "cpu"), strict=True):
+        parties.start(name, "site", parties.site_file(name, device=device))
+    simulated = parties.simulate()
+    parties.finish()
+    assert distance(final_parameters(parties.run), final_parameters(simulated.run_dir)) <= EQUAL
 
 
 SITE_OPTIONS = [
