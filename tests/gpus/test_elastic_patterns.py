@@ -14,6 +14,7 @@ from tests.support.split import Broad
 from tests.support.training import EQUAL, STEPS, train
 
 from weft import Gossip, ParameterServer
+from weft.errors import WeftError
 from weft.testing import kill
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2)]
@@ -63,6 +64,25 @@ def test_asynchronous_workers_apply_every_gradient_once(tmp_path, options):
     """The gradients do not depend on the parameters, and plain SGD does not depend on their order."""
     got = train(tmp_path, Unordered(), 2, pattern=ParameterServer(**options), device="cuda", **ON_GPUS)
     assert distance(got, one_process(Unordered())) <= EQUAL
+
+
+class HardCoded(Odd):
+    def model(self):
+        return super().model().cuda()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("task", "settings", "message"),
+    [
+        (HardCoded(), {"pattern": "ps"}, "HardCoded uses a GPU on a parameter server.*Use self.device"),
+        (Odd(), {"pattern": "ps", "link": "nccl"}, "--link tcp"),
+        (Odd(), {"pattern": "gossip", "link": "nccl"}, "--link nccl needs a fixed group.*--link tcp"),
+    ],
+)
+def test_what_needs_gpus_in_the_wrong_place_is_explained(tmp_path, task, settings, message):
+    with pytest.raises(WeftError, match=message):
+        train(tmp_path, task, 2, **ON_GPUS, **settings)
 
 
 class Unordered(Constant):

@@ -97,6 +97,10 @@ def peers(graph, workers, rule):
     return lambda task: mean_of(train_peers(task, make_graph(graph, workers), rule, steps=STEPS, batch=BATCH))
 
 
+def scaffold(task):
+    return by_the_papers(task, sample=4, scaffold=True, server=ADAM)
+
+
 def federated(**options):
     return Federated(**{"clients": CLIENTS, "rounds": ROUNDS, "sample": 4, "stack": "off"} | options)
 
@@ -138,10 +142,13 @@ CASES = [
     row("gossip-diloco-lossy", Normed(), Gossip(graph="ring", every=2, outer=DILOCO, drop=0.3), workers=3),
     row("gossip-robust", SGD, Gossip(graph="complete", combine=Combine("median")), workers=4, attack="alie", attackers=1),
     *(row(f"gossip-{codec}", LARGE, Gossip(graph="ring", compress=codec), workers=3) for codec in ("int8", "topk:0.1", "sign")),
-    row("federated-scaffold-adam", SGD, federated(control=True, server=ADAM, stack="on"), lambda task: by_the_papers(task, sample=4, scaffold=True, server=ADAM), tier="full"),
+    *(
+        row(f"federated-scaffold-stack-{stack}", SGD, federated(control=True, server=ADAM, stack=stack), scaffold, tier=tier)
+        for stack, tier in (("off", "full"), ("on", "soak"))
+    ),
     row("federated-feddyn", SGD, federated(dynamic=0.3), lambda task: by_the_papers(task, sample=4, dyn=0.3, uniform=True)),
     row("federated-fednova", Regression(), federated(normalise=True), lambda task: by_the_papers(task, sample=4, nova=True)),
-    row("federated-fedbuff", SGD, federated(buffer=2, devices=PHONES, prox=0.5), tier="full"),
+    row("federated-fedbuff", SGD, federated(buffer=2, devices=PHONES, prox=0.5)),
     row("federated-fedbuff-stacked", SGD, federated(buffer=2, devices=PHONES, prox=0.5, stack="on")),
     *(row(f"federated-{rule}", Normed("plain"), federated(personal=Personal(rule))) for rule in ("tune", "head", "norms", "ditto")),
     row("federated-head-stacked", SGD, federated(personal=Personal("head"), stack="on")),

@@ -103,5 +103,10 @@ def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Se
         why = "workers may leave during the run"
         if transport == "shm":
             why += "; all are on one host, so large payloads are read in place"
+    elif comes_and_goes and transport != cost.endpoint_transport(transport):
+        raise Incompatible(
+            f"--link {transport} needs a fixed group, but the workers of pattern {pattern.name!r} may leave during the "
+            "run. Omit the option, or use --link tcp."
+        )
     validation.check_collective(config.collective, transport)
     return TransportChoice(transport, why, config, session.hosts)

@@ -107,5 +107,4 @@ class FederatedServer:
             options = options_of(self.optimizer)
             load_optimizer_state_by_name(self.optimizer, self.model.named, saved[SERVED])
             set_options(self.optimizer, options)  # this run's hyperparameters override the saved ones
-        device = self.model.params[0].device
-        self.model.versions = {int(k): [t.to(device) for t in kept] for k, kept in saved.get(PAST, {}).items()}
+        self.model.versions = {int(version): kept for version, kept in saved.get(PAST, {}).items()}

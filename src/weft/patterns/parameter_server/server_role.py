@@ -16,7 +16,7 @@ import numpy as np
 from weft.comm.endpoint import Arrival, Joined, Lost, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes
-from weft.errors import CommError, DeadlineExceeded, PeerLost
+from weft.errors import CommError, DeadlineExceeded, PeerLost, TaskError
 from weft.patterns.context import Context, SafePoint
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
@@ -32,7 +32,16 @@ CATCH_UP_BATCHES = 8  # batches that a restarted server skips at a time, so that
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
-    yield from ServerProcess(ctx).run()
+    try:
+        process = ServerProcess(ctx)
+    except RuntimeError as error:
+        if "No CUDA GPUs are available" not in str(error):
+            raise
+        raise TaskError(
+            f"{type(ctx.task).__name__} uses a GPU on a parameter server, but servers run on the CPU. Use self.device "
+            "instead of .cuda() or 'cuda' in data(), model() and optimizer()."
+        ) from error
+    yield from process.run()
 
 
 class ServerProcess:
