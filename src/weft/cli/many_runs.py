@@ -131,7 +131,7 @@ def compare(
     console.print(f"page  {Path(found.folder, PAGE).absolute()}", markup=False, highlight=False, soft_wrap=True)
     if command := found.advice.command:
         where = " Replace --workers with --hosts to use your own machines." * (
-            "--workers 1" not in command and bool(network)
+            bool(network) and not found.advice.use_one_process
         )
         console.print(
             f"\nTo train, run this command.{where}\n{command}",

@@ -264,6 +264,10 @@ class Session(ABC):
         """Whether the run's processes are on more than one host."""
         return False
 
+    def is_on_first_host(self, member: int) -> bool:
+        """Return True if process ``member`` runs on the same host as the first worker."""
+        return True
+
     @property
     def local(self) -> Session:
         """A session whose processes can read this machine's files."""

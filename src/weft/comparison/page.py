@@ -157,6 +157,8 @@ def figures_table(found: Comparison) -> Markup:
             columns["step memory"] = memory or math.nan, format_bytes(memory) if memory else "-"
         if found.baseline is not None:
             columns["speedup"] = found.speedup(row), format_speedup(found.speedup(row))
+        if found.mixes_devices:
+            columns["device"] = row.device, row.device
         heads, cells = list(columns), list(columns.values())
         body.append(
             Markup("<tr{}>{}</tr>").format(

@@ -74,6 +74,11 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return any(trial.stopped for trial in self.trials)
 
     @property
+    def device(self) -> str:
+        """The device type that the workers ran on, or "" if it is unknown. Several are joined with "/"."""
+        return "/".join(dict.fromkeys(trial.device for trial in self.trials if trial.device))
+
+    @property
     def time(self) -> dict[str, float]:
         names = self.trials[0].time if self.trials else {}
         return {name: median(trial.time[name] for trial in self.trials) for name in names}
@@ -165,6 +170,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return [*self.rows, *filter(None, [self.baseline])]
 
     @property
+    def mixes_devices(self) -> bool:
+        return bool(device_warnings(self.all_rows))
+
+    @property
     def ranking(self) -> list[Row]:
         """All rows that have a measurement, ordered by the time to the goal and then by throughput."""
         return sorted(
@@ -221,6 +230,19 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return whole
 
 
+def device_warnings(rows: Iterable[Row]) -> list[str]:
+    """Return a warning if the rows ran on different types of devices."""
+    entries: dict[str, list[str]] = {}
+    for row in rows:
+        if row.device:
+            entries.setdefault(row.device, []).append(row.entry)
+    where = "; ".join(f"{', '.join(names)} on {device}" for device, names in entries.items())
+    return [
+        f"The rows ran on different devices ({where}), so the ranking compares hardware as well as patterns. To "
+        "compare only the patterns, run them on the same device. `weft explain` shows why each one was chosen."
+    ] * (len(entries) > 1)
+
+
 def relative_errors(predictions: Iterable[Prediction]) -> list[float]:
     """Return the relative error of each prediction that was checked with a run."""
     return [abs(each.seconds - each.measured) / each.measured for each in predictions if each.measured]
@@ -243,4 +265,4 @@ def figures(row: Row, goal: Goal | None) -> Mapping[str, Any]:
     if goal is not None:
         found |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}
     plain = {name: {k: v if math.isfinite(v) else None for k, v in s._asdict().items()} for name, s in found.items()}
-    return {"figures": plain, "time": row.time}
+    return {"figures": plain, "time": row.time, "device": row.device}

@@ -21,7 +21,7 @@ from weft.comparison.advice import advise, advise_by_throughput, against_baselin
 from weft.comparison.entries import BASELINE, Entry, parse_entry
 from weft.comparison.folder import save
 from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings
-from weft.comparison.results import Comparison, Prediction, Row
+from weft.comparison.results import Comparison, Prediction, Row, device_warnings
 from weft.comparison.time_limit import is_far_behind
 from weft.driver import Interrupts
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
@@ -301,7 +301,13 @@ class Trials(ABC):
             advice=advice,
             folder=str(self.folder),
             predictions=self.predictions(rows, goal) if goal is not None else [],
-            warnings=[*self.warnings, *self.missed_budget(every), *self._stopped(every), *goal_warnings(rows, goal)],
+            warnings=[
+                *self.warnings,
+                *self.missed_budget(every),
+                *self._stopped(every),
+                *goal_warnings(rows, goal),
+                *device_warnings(every),
+            ],
             asked_network=self.asked.network,
             hosts=self.hosts,
             code=self.asked.code,

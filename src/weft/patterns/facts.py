@@ -232,6 +232,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
     cores: float = 1.0  # the usable cores of a host, divided by the threads per worker
     memory_left: int = 0  # free bytes of this machine or container before any worker starts; 0 if unknown
+    gpu_memory_left: int = 0  # free bytes on the first worker's GPU; 0 if unknown or the run is on CPUs
     step_s: float = 0.0  # the time of a step on one local batch, without communication; 0 if not measured
     optimizer_s: float = 0.0  # the optimizer's part of step_s
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
@@ -259,6 +260,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def per_host(self) -> int:
         """The largest number of workers on one host, or 0 if it is unknown."""
         return max(map(len, self.hosts), default=0)
+
+    def room_for(self, workers: int) -> int:
+        """Return the bytes that ``workers`` workers on one host have for their tensors in total, or 0 if unknown."""
+        return self.memory_left if self.device == "cpu" else workers * self.gpu_memory_left
 
     @property
     def local_groups(self) -> list[list[int]]:

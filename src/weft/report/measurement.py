@@ -12,9 +12,11 @@ from typing import Literal
 
 import msgspec
 
-from weft.config import RunFolder
+from weft.config import PLAN, RunFolder
 from weft.events import Event, read_events
+from weft.plan import Plan
 from weft.report.summary import SHARES, Summary
+from weft.serialization.bounded_json import decode_json
 
 Direction = Literal["min", "max"]
 NOT_REACHED = math.inf
@@ -67,6 +69,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     time: dict[str, float]  # fractions of the time: compute, communication, waiting, data
     evaluations: list[Evaluation]  # in order; the last one is the final evaluation
     stopped: bool = False  # whether max_slowdown stopped it early
+    device: str = ""  # the workers' device type, or "" if unknown
 
     def at_end(self, metric: str) -> float:
         return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
@@ -138,7 +141,15 @@ class ProcessProgress:
 def trial_of(folder: RunFolder) -> Trial:
     """Return the measurements of a run that has finished or was stopped."""
     trial = read_trial(read_events(folder.events), str(folder.path))
-    return msgspec.structs.replace(trial, stopped=folder.result() is None)
+    return msgspec.structs.replace(trial, stopped=folder.result() is None, device=device_of(folder))
+
+
+def device_of(folder: RunFolder) -> str:
+    """Return the device type of a run's workers, or "" if its plan cannot be read."""
+    try:
+        return decode_json((folder.path / PLAN).read_bytes(), Plan).members[0].device
+    except (OSError, msgspec.MsgspecError, IndexError):
+        return ""
 
 
 def read_trial(events: Iterable[Event], run_dir: str) -> Trial:

@@ -11,14 +11,16 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from weft.clusters.base import ProcessHandle
 from weft.comm.link import SoloLink
+from weft.config import TaskRef
 from weft.data.partition import Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
@@ -34,6 +36,7 @@ from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import Exchange, trainable
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
+from weft.patterns.training.precision import full_precision, use_full_precision
 from weft.patterns.training.replica import NULL_CONTEXT, Replica, split_microbatches
 from weft.patterns.training.rng_state import (
     host_rng_state,
@@ -56,9 +59,23 @@ class SavedStep(msgspec.Struct, frozen=True):
     loss: float
 
 
+def load_in_full_precision(ref: TaskRef) -> Task:
+    """Load a task whose loss turns reduced precision off again, in case its module or ``model()`` has turned it on."""
+    task = load_task(ref)
+    loss_of = task.loss
+
+    def loss(model: nn.Module, batch: Any) -> Tensor:
+        use_full_precision()
+        return loss_of(model, batch)
+
+    task.loss = loss  # type: ignore[method-assign]
+    return task
+
+
 # -- the distributed run
 
 
+@full_precision()
 def take_steps(seat: ProcessHandle) -> None:
     """Run the first steps of the distributed run, and save their gradients on rank 0."""
     order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
@@ -74,7 +91,7 @@ def take_steps(seat: ProcessHandle) -> None:
     names = [group.name for group in groups_of_rank(order.config, order.facts, rank)]
     with (
         open_links(seat, order.config, names) as links,
-        first_steps(seat, links, order.config, order.facts, order.total_steps, watch) as points,
+        first_steps(seat, links, order.config, order.facts, order.total_steps, watch, load_in_full_precision) as points,
     ):
         deque(islice(points, order.steps), maxlen=0)
 
@@ -102,6 +119,7 @@ def load_gradients(folder: Path, step: int) -> tuple[SavedStep, Iterator[tuple[s
 # -- the single-process reference
 
 
+@full_precision()
 def compare(seat: ProcessHandle) -> None:
     """Compare the saved steps with a single process, and stop at the first step that exceeds the tolerance.
 
@@ -111,7 +129,7 @@ def compare(seat: ProcessHandle) -> None:
     """
     order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
     torch.set_num_threads(order.config.threads)
-    one, folder = ReferenceLoop(order, load_task(order.config.task)), Path(order.folder)
+    one, folder = ReferenceLoop(order, load_in_full_precision(order.config.task)), Path(order.folder)
     by_shares, agrees, steps = False, False, list[StepComparison]()
     for step in range(1, order.steps + 1):
         one.draw()

@@ -10,7 +10,7 @@ import torch
 from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
-from weft.config import Config
+from weft.config import Config, TaskRef
 from weft.patterns import registry
 from weft.patterns.base import Group
 from weft.patterns.context import Context, SafePoint
@@ -20,6 +20,7 @@ from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
 from weft.resilience.task_faults import inject_task_faults
+from weft.task import Task
 from weft.task_loading import load_task
 
 
@@ -52,6 +53,7 @@ def first_steps(
     facts: Facts,
     total_steps: int,
     watch: Callable[[Replica, Exchange, Update], None] | None = None,
+    load: Callable[[TaskRef], Task] = load_task,
 ) -> Iterator[Iterator[SafePoint]]:
     """Set up this process for training, and yield an iterator that advances the training by one update at a time.
 
@@ -61,7 +63,7 @@ def first_steps(
     torch.set_num_threads(config.threads)
     pattern, rank = registry.build(config.pattern, config.pattern_options), seat.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
-    task = load_task(config.task)
+    task = load(config.task)
     inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)
     context = Context(
         task=task,

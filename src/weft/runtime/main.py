@@ -22,7 +22,7 @@ from weft.config import COMMON_PART, DATA, SPANS, Config
 from weft.data.shards import Index
 from weft.driver import validation
 from weft.driver.supervision.job import Job
-from weft.errors import CommError, PeerFailed, RunFolderError
+from weft.errors import CommError, ConfigError, PeerFailed, RunFolderError
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -50,9 +50,16 @@ def learn_facts(seat: ProcessHandle) -> None:
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
-    facts = preflight(
-        task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus, job.is_checked
-    )
+    try:
+        facts = preflight(
+            task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus, job.is_checked
+        )
+    except torch.OutOfMemoryError as error:
+        raise ConfigError(
+            "The GPU ran out of memory in the preflight, which runs one step of the full model on one local batch. "
+            "Stop other programs on that GPU, or use a smaller --batch, more workers, or a smaller model. "
+            f"torch reports: {error}"
+        ) from error
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})

@@ -17,7 +17,7 @@ from weft.driver import Interrupts
 from weft.errors import ConfigError, Incompatible
 from weft.events import Event
 from weft.report.exporters import Observer
-from weft.report.measurement import Evaluation, Trial, read_trial
+from weft.report.measurement import Evaluation, Trial, device_of, read_trial
 from weft.scripts.launcher import not_distributed
 from weft.scripts.metrics import direction_of
 from weft.scripts.spec import ScriptSpec
@@ -91,7 +91,10 @@ def read_script_trial(events: Iterable[Event], names: Collection[str], folder: R
     size, workers = -(-len(trial.evaluations) // MAX_EVALUATIONS) or 1, folder.config().workers
     groups = [trial.evaluations[max(0, end - size) : end] for end in range(len(trial.evaluations), 0, -size)]
     return msgspec.structs.replace(
-        trial, evaluations=[_mean(group, workers) for group in reversed(groups)], stopped=folder.result() is None
+        trial,
+        evaluations=[_mean(group, workers) for group in reversed(groups)],
+        stopped=folder.result() is None,
+        device=device_of(folder),
     )
 
 

@@ -131,6 +131,9 @@ class AgentSession(Session):
     def spans_hosts(self) -> bool:
         return len({node.host for node in self._where}) > 1
 
+    def is_on_first_host(self, member: int) -> bool:
+        return self._where[member].host == self._where[0].host
+
     @property
     def is_first_worker_here(self) -> bool:
         return self._where[0].channel is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 
 from weft.codecs.selection import format_time
 from weft.config import Config
@@ -33,7 +34,8 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
         others = replica_forecast.alternatives(pattern, facts, config, transport)
     else:
         return ""
-    others = [other for other in others if not facts.memory_left or other.bytes_on_host <= facts.memory_left]
+    here = facts.per_host or config.workers
+    others = [each for each in others if each.bytes_on_host <= (facts.room_for(min(each.workers, here)) or math.inf)]
     enough_s = min(step_s / MIN_SPEEDUP, step_s - MIN_SAVED_S / steps)
     fewer = [other for other in others if other.workers < config.workers and other.step_s <= enough_s]
     if not fewer:

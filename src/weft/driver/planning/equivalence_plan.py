@@ -12,6 +12,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 
 TOLERANCES = {"float64": 1e-9, "float32": 1e-5}
+GPU_TOLERANCES = TOLERANCES | {"float32": 1e-4}  # cuDNN's Winograd and FFT convolutions lose more than summation
 F16 = 2.0**-8  # float16 has 11 bits of precision, and summation loses some
 BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
 
@@ -62,7 +63,8 @@ def tolerance_of(config: Config, loop: LoopOptions, facts: Facts) -> float:
         return config.tolerance
     if loop.autocast or any(p.trainable and p.dtype == "bfloat16" for p in facts.params):
         return BF16 * (1 + math.sqrt(config.workers * loop.accumulate))
-    return max(TOLERANCES.get(p.dtype, F16) for p in facts.params if p.trainable)
+    tolerances = TOLERANCES if facts.device == "cpu" else GPU_TOLERANCES
+    return max(tolerances.get(p.dtype, F16) for p in facts.params if p.trainable)
 
 
 def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:

@@ -18,7 +18,7 @@ from weft.driver.planning.equivalence_plan import describe_check
 from weft.driver.planning.equivalence_result import Equivalence
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
-from weft.driver.planning.memory import Shortage, memory_of, shortage_of
+from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.planning.saving import Saving, choose_saving
@@ -133,7 +133,7 @@ def choose(
     config, watched = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
     resolved = dataclasses.replace(resolved, config=config)
     compared = describe_check(resolved.config, resolved.facts, resolved.pattern, total)
-    short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
+    short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
     if short and short.certain and not only_plan:
         raise ConfigError(short.text)
     notes: list[str] = []
@@ -147,7 +147,7 @@ def choose(
             ]
         else:
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
-            short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
+            short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
     in_words = {"compress": resolved.choice} if resolved.choice else {}
     return Choices(resolved, transport, total, short, in_words | compared, [*watched, *notes])
 
@@ -180,8 +180,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    per_host = max(map(len, facts.hosts), default=config.workers)
-    used = per_host * sum(memory_of(pattern, facts, config, choices.transport.name).values())
+    used = host_memory_of(pattern, facts, config, choices.transport.name)
     # Snapshots are in this machine's memory, but the preflight may have measured another's.
     left = min(facts.memory_left, memory_left()) if config.hosts else facts.memory_left
     saving = choose_saving(config, msgspec.structs.replace(facts, memory_left=left), pattern, total, used)

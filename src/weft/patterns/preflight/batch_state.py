@@ -14,6 +14,7 @@ from weft.data.partition import Indices
 from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.training.attributes.attribute_state import Location, abbreviate_names
 from weft.patterns.training.attributes.object_parts import set_child
+from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
@@ -21,6 +22,7 @@ PROBE_EXAMPLES = 8  # examples in each of two batches
 MAX_ATTRIBUTES = 20
 
 
+@full_precision()
 def batch_state_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
 ) -> str:

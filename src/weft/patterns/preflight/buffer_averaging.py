@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from weft.data.partition import Indices
 from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
+from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
@@ -20,6 +21,7 @@ HALF = 8  # examples
 TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 
+@full_precision()
 def buffer_averaging_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
@@ -49,6 +51,7 @@ def buffer_averaging_warning(
     )
 
 
+@full_precision()
 def microbatch_buffer_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:

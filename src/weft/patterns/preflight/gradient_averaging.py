@@ -20,6 +20,7 @@ from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
+from weft.patterns.training.precision import full_precision
 from weft.task import Task, count_examples
 
 TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
@@ -29,6 +30,7 @@ ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
 KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
 
+@full_precision()
 def gradient_averaging_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
 ) -> str:
@@ -72,7 +74,7 @@ def gradients_average(
     """
     batches = [batch(part) for part in parts]
     one, other, both = (gradient(task, model, each, changed, training) for each in batches)
-    rounding = rounding_tolerance(both, model) * float(both.norm())
+    rounding = rounding_tolerance(both) * float(both.norm())
     if float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) > rounding:
         return None
     of_one, of_other, _ = (count_examples(task, each) for each in batches)
@@ -80,16 +82,15 @@ def gradients_average(
     return float((both - joined).norm()) <= TOLERANCE * float((one - other).norm()) + rounding
 
 
-def rounding_tolerance(found: Tensor, model: nn.Module) -> float:
+def rounding_tolerance(found: Tensor) -> float:
     """Return the relative rounding error to allow in the gradient ``found``.
 
-    The tolerance is looser on GPUs, where convolutions may use reduced precision, and under autocast. Autocast is
-    assumed if over 1% of the nonzero values are exactly representable in 16 bits.
+    The tolerance is looser under autocast, which is assumed if over 1% of the nonzero values are exactly representable
+    in 16 bits.
     """
-    on_gpu = any(p.is_cuda for p in model.parameters())
     numbers = found[found != 0]
     fit = [(numbers.to(kind).double() == numbers).double().mean() for kind in (torch.bfloat16, torch.float16)]
-    return ROUNDING_OF_16_BITS if on_gpu or max(fit, default=0) > 0.01 else ROUNDING
+    return ROUNDING_OF_16_BITS if max(fit, default=0) > 0.01 else ROUNDING
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:

@@ -21,6 +21,7 @@ from torch.utils.data import Subset, TensorDataset
 from weft.data.partition import Indices
 from weft.patterns.training.batches import targets_of
 from weft.patterns.training.evaluation import evaluating
+from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task, count_examples
@@ -37,6 +38,7 @@ SUM_OF_MEANS = (
 )
 
 
+@full_precision()
 def loss_weighting_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, dataset: Any = None
 ) -> str:

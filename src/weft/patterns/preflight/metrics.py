@@ -18,6 +18,7 @@ from weft.patterns.preflight.trial_step import snapshot, written
 from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating, first_evaluation
+from weft.patterns.training.precision import full_precision
 from weft.task import Task, goals_of
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
@@ -55,6 +56,7 @@ def trial_evaluation(
     return EvaluationFindings(shapes, with_gradients, writes, goals, keeps)
 
 
+@full_precision()
 def metrics_warning(
     task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings
 ) -> str:

@@ -14,6 +14,7 @@ from weft.data.partition import Indices
 from weft.patterns.preflight.loss import ROUNDING_EPS, preserve_model_state
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.batch_placement import tensors_in
+from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task, count_examples
 
@@ -43,6 +44,7 @@ def carried_data(
     return next((path for path in first | second if first.get(path) != second.get(path)), "")
 
 
+@full_precision()
 def mixes_examples(task: Task, model: nn.Module, load: Callable[[Indices], Any], examples: int) -> bool:
     """Return True if the examples of a batch interact in the training loss, as with mixup or in-batch negatives.
 

@@ -24,6 +24,7 @@ from weft.patterns.federated.client.functional import TOLERANCE, substituted
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.exchange import trainable
+from weft.patterns.training.precision import full_precision
 from weft.patterns.update import EPSILON
 from weft.task import Task, count_examples
 
@@ -213,6 +214,7 @@ def _hooked(modules: Sequence[nn.Module], hook: Callable[..., Any]) -> Iterator[
         yield
 
 
+@full_precision()
 def fastest_method(task: Task, model: nn.Module, load: Callable[[Indices], Any], examples: int) -> Method:
     """Return the fastest method that gives the same gradients as the loop on a few of the ``examples``."""
     if task.collate is not None:  # padding to the longest example would let one example change another's input

@@ -29,6 +29,7 @@ from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
+from weft.patterns.training.precision import full_precision
 from weft.task import Task, count_examples
 
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
@@ -75,6 +76,7 @@ class VectorizedStep:
         return compiled(simplified(make_fx(flat)(*given), given), given)
 
 
+@full_precision()
 def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
     """Return the reason why this model's clients cannot be vectorized, or "" if they can.
 
@@ -224,11 +226,13 @@ class VectorizedClients:
         ``drawn`` maps each row of ``losses`` to the example indices of that client's batch. The check is repeated in
         rounds 1, 2, 4, 8, ..., because the two losses may differ only on some batches.
         """
-        task = self.training.task
+        task, dtype = self.training.task, self.global_model.start[0].dtype
+        # These losses come from training, where a GPU may use TF32. That is as precise as float16.
+        tolerance = TOLERANCE.get(torch.float16 if losses.is_cuda and dtype is torch.float32 else dtype, 1e-2)
         for row, indices in drawn.items():
             loss = float(losses[row])
             alone = float(task.loss(self.training.model, self.training.load(indices)))
-            if abs(alone - loss) > TOLERANCE.get(self.global_model.start[0].dtype, 1e-2) * (abs(alone) + 1):
+            if abs(alone - loss) > tolerance * (abs(alone) + 1):
                 raise TaskError(
                     f"{type(task).__name__}.loss is {alone:.6g} on a client's batch, but the mean of its per-example "
                     f"losses is {loss:.6g}. Vectorized training requires them to be equal. Use -o stack=off."

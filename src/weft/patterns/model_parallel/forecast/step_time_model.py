@@ -96,7 +96,7 @@ def alternative(
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
     other = replace(other, facts=facts)
     purposes = worker_memory(other)
-    left, activations, memory = facts.memory_left, purposes["activations"], sum(purposes.values())
+    left, activations, memory = facts.room_for(1), purposes["activations"], sum(purposes.values())
     if workers == 1 and left and memory > left > memory - activations:
         pieces = math.ceil(activations / (left - memory + activations))
         options, memory = [f"accumulate={pieces}"], memory - activations + activations // pieces

@@ -286,7 +286,7 @@ class ScheduleInputs:
         self.measured = {} if speed else facts.pipeline.speeds
         self.speed = speed or assumed_speed(facts)
         self.cores, self.per_host = facts.cores, facts.per_host
-        self.memory_bytes = facts.memory_left / max(1, facts.per_host) if facts.memory_left else math.inf
+        self.memory_bytes = facts.room_for(here := max(1, facts.per_host)) / here or math.inf
         ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, sum(p.nbytes for p in facts.params if p.trainable))
         self.state = [0.0] * len(self.pipeline.items)
         cut = facts.tensor.parameters if facts.tensor and asked.tensor > 1 else ()

@@ -23,6 +23,7 @@ from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.pipeline.backward import full_backward, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
+from weft.patterns.training.precision import full_precision
 from weft.task import Task
 
 #: The tolerance between chunked and unchunked results, relative to the largest value. It exceeds float32 rounding from
@@ -239,6 +240,7 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
 
 
 @torch.no_grad()
+@full_precision()
 def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: int) -> list[int]:
     """Check that the recurrent blocks give the same output with and without time chunks, and return the chunk lengths.
 
