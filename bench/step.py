@@ -1,11 +1,12 @@
-"""Step time and startup benchmark against PyTorch DDP over Gloo, Accelerate, Lightning Fabric and a plain loop.
+"""Step time and startup benchmark against PyTorch DDP, Accelerate, Lightning Fabric and a plain loop.
 
-    python bench/step.py [--quick] [--only vs_ddp_digits ...] [--rounds N] [--save]
+    python bench/step.py [--quick] [--only vs_ddp_digits ...] [--rounds N] [--device cuda] [--save]
 
 Each round runs Weft and the baseline in alternating order. The script prints the median and range of the per-round
 ratios. DDP uses its fastest bucket setting, or a single setting with --quick. Step times are steady-state medians over
 intervals of 0.2 s or one step, and exclude warmup, startup, evaluation and checkpointing. Each worker uses one thread.
 The baselines run with the same torch version in their own environment (bench/peers), which is created on first use.
+DDP uses Gloo on CPUs. With --device cuda, it uses NCCL, each worker needs a GPU, and --save writes step-cuda.json.
 
 The last line is a JSON object:
     vs_*: baseline step time / Weft's step time (above 1, Weft is faster).
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
 import tempfile
@@ -56,6 +58,7 @@ class Case:
     options: dict[str, Any] = field(default_factory=dict)
     frameworks: bool = False  # also time an attached loop and, without --quick, Accelerate and Fabric
     in_quick: bool = True
+    device: str = "cpu"
 
 
 def digits(name: str, workers: int, warmup: tuple[int, int], steps: tuple[int, int]) -> Case:
@@ -89,10 +92,11 @@ def main() -> None:
     )
     parser.add_argument("--only", nargs="+", choices=[case.name for case in CASES], help="these figures alone")
     parser.add_argument("--rounds", type=int, help="repeats of everything (default 7; 1 with --quick)")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="where both sides compute")
     parser.add_argument("--save", action="store_true", help="write bench/results/step.json and .md")
     args = parser.parse_args()
     rounds = args.rounds or (1 if args.quick else 7)
-    where = machine()
+    where = machine(args.device)
     lines: list[str] = []
     ratios: dict[str, float] = {}
     samples: dict[str, Any] = {}
@@ -101,9 +105,13 @@ def main() -> None:
         print(line, flush=True)
         lines.append(line)
 
-    say(f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}, {rounds} rounds; median [least..greatest]")
-    for case in CASES:
+    hardware = ", ".join([*where.get("gpus", ()), where["cpu"]])
+    say(f"{hardware}, {where['cores']} cores, torch {where['torch']}, {rounds} rounds; median [least..greatest]")
+    for case in (replace(each, device=args.device) for each in CASES):
         if case.name not in (args.only or [c.name for c in CASES if c.in_quick or not args.quick]):
+            continue
+        if case.workers > len(where.get("gpus", range(case.workers))):
+            say(f"{case.name}: skipped, because it needs {case.workers} GPUs")
             continue
         settings = SETTINGS[-1:] if args.quick else SETTINGS + (FRAMEWORKS if case.frameworks else ())
         ours, theirs = measure(case, settings, case.warmup[args.quick], case.steps[args.quick], rounds)
@@ -179,6 +187,7 @@ def weft_run(case: Case, warmup: int, steps: int) -> Run:
     """Time a Weft run from worker 0's events, which report step 1 alone and later steps in groups."""
     options = [word for key, value in case.options.items() for word in ("-t", f"{key}={value}")]
     size = ["--workers", str(case.workers), "--batch", str(case.batch * case.workers), "--steps", str(warmup + steps)]
+    options += ["--device", case.device]
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         run_dir = Path(folder) / "run"
         begun = time.time()
@@ -192,7 +201,7 @@ def weft_run(case: Case, warmup: int, steps: int) -> Run:
 
 def attached_run(case: Case, warmup: int, steps: int) -> dict[str, float]:
     script = [PEER, case.target, "--options", json.dumps(case.options), "--batch", str(case.batch)]
-    script += ["--warmup", str(warmup), "--steps", str(steps), "--settings", "attached"]
+    script += ["--warmup", str(warmup), "--steps", str(steps), "--device", case.device, "--settings", "attached"]
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         said = run([*WEFT, "launch", "--workers", str(case.workers), "--run-dir", folder, *script])
     return json.loads(said.splitlines()[-1])["step_s"]
@@ -200,13 +209,22 @@ def attached_run(case: Case, warmup: int, steps: int) -> dict[str, float]:
 
 def torch_run(case: Case, settings: Sequence[str], warmup: int, steps: int, number: int) -> Run:
     """Time each setting under torchrun, rotating their order each round. One worker runs the plain loop instead."""
-    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(case.workers)]
+    launcher = [
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--local-addr",
+        "127.0.0.1",
+        "--nproc-per-node",
+        str(case.workers),
+    ]
     command = [peer_python(), *(launcher if case.workers > 1 else []), PEER, case.target]
-    command += ["--options", json.dumps(case.options), "--batch", str(case.batch)]
+    command += ["--options", json.dumps(case.options), "--batch", str(case.batch), "--device", case.device]
     first = number % len(settings)
     command += ["--warmup", str(warmup), "--steps", str(steps), "--settings", *settings[first:], *settings[:first]]
     begun = time.time()
-    said = json.loads(run(command, env={"OMP_NUM_THREADS": "1", "PYTHONPATH": WEFT_SOURCE}).splitlines()[-1])
+    path = os.pathsep.join(filter(None, [WEFT_SOURCE, os.environ.get("PYTHONPATH")]))
+    said = json.loads(run(command, env={"OMP_NUM_THREADS": "1", "PYTHONPATH": path}).splitlines()[-1])
     return Run(said["step_s"], said["first_step_at"] - begun)
 
 

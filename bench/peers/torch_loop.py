@@ -22,6 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import weft
@@ -35,6 +36,7 @@ DDP: dict[str, dict[str, bool]] = {
     "view+static": {"gradient_as_bucket_view": True, "static_graph": True},
 }
 VIEW = DDP["view+static"]
+BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
 STRETCH_S = 0.2  # the interval at which Weft's workers report their steps
 
 
@@ -48,27 +50,36 @@ def main() -> None:
     parser.add_argument(
         "--settings", nargs="+", choices=[*DDP, "accelerate", "fabric", "attached"], default=["view"], help="in turn"
     )
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     args = parser.parse_args()
 
     torch.set_num_threads(1)
     world, rank = int(os.environ.get("WORLD_SIZE", "1")), int(os.environ.get("RANK", "0"))
+    device = torch.device("cpu")
+    if args.device == "cuda":
+        torch.cuda.set_device(device := torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0"))))
     if world > 1:
-        dist.init_process_group("gloo")
+        dist.init_process_group(BACKENDS[device.type])
     module, name = args.task.split(":")
     task = getattr(importlib.import_module(module), name)(**args.options)
     if args.settings == ["attached"]:
-        time_attached(task, args.batch, args.warmup, args.steps)
+        time_attached(task, args.batch, args.warmup, args.steps, device)
         return
     batches = batches_of(task, args.batch, rank, world)
+    if device.type == "cuda":
+        batches = (
+            tree_map_only(torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), each)
+            for each in batches
+        )
 
     first_step_at: list[float] = []
     step_s = {}
     for setting in args.settings if world > 1 else ["plain"]:
         torch.manual_seed(key_int(0, "init"))  # match Weft's weights, which affect the time of max pooling
-        model: Model = task.model()
+        model: Model = task.model().to(device)
         optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
         schedule = task.schedule(optimizer, args.warmup + args.steps)
-        model, optimizer, backward = prepare(setting, model, optimizer, world)
+        model, optimizer, backward = prepare(setting, model, optimizer, world, device)
         step_s[setting] = time_steps(
             task, model, optimizer, schedule, backward, batches, args.warmup, args.steps, first_step_at
         )
@@ -79,11 +90,11 @@ def main() -> None:
         os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
-def time_attached(task: Any, batch: int, warmup: int, steps: int) -> None:
+def time_attached(task: Any, batch: int, warmup: int, steps: int, device: torch.device) -> None:
     """Time the loop under `weft launch`, using a DataLoader as a typical script would."""
     run = weft.attach()
     torch.manual_seed(key_int(0, "init"))
-    model = task.model()
+    model = task.model().to(device)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     schedule = task.schedule(optimizer, warmup + steps)
     loader = DataLoader(task.data()[0], batch * run.workers, shuffle=True, collate_fn=task.collate)
@@ -92,20 +103,22 @@ def time_attached(task: Any, batch: int, warmup: int, steps: int) -> None:
     run.print(json.dumps({"step_s": {"attached": step_s}}))
 
 
-def prepare(setting: str, model: Model, optimizer: Any, world: int) -> tuple[Model, Any, Callable[[Any], None]]:
+def prepare(
+    setting: str, model: Model, optimizer: Any, world: int, device: torch.device
+) -> tuple[Model, Any, Callable[[Any], None]]:
     """Return the model, optimizer and backward function, set up as the framework's documentation recommends."""
     if setting == "accelerate":
         from accelerate import Accelerator, DistributedDataParallelKwargs
 
-        accelerator = Accelerator(cpu=True, kwargs_handlers=[DistributedDataParallelKwargs(**VIEW)])
+        accelerator = Accelerator(cpu=device.type == "cpu", kwargs_handlers=[DistributedDataParallelKwargs(**VIEW)])
         model, optimizer = accelerator.prepare(model, optimizer)
         return model, optimizer, accelerator.backward
     if setting == "fabric":
         from lightning_fabric import Fabric
         from lightning_fabric.strategies import DDPStrategy
 
-        strategy = DDPStrategy(process_group_backend="gloo", **VIEW)
-        fabric = Fabric(accelerator="cpu", devices=world, strategy=strategy)
+        strategy = DDPStrategy(process_group_backend=BACKENDS[device.type], **VIEW)
+        fabric = Fabric(accelerator=device.type, devices=world, strategy=strategy)
         fabric.launch()
         model, optimizer = fabric.setup(model, optimizer)
         return model, optimizer, fabric.backward
@@ -131,9 +144,17 @@ def time_steps(
         if schedule is not None:
             schedule.step()
         if not first_step_at:
+            now()
             first_step_at.append(time.time())
 
     return seconds_per_step(step, warmup, steps)
+
+
+def now() -> float:
+    """Return the time at which the GPU, if one is in use, has finished all queued work."""
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+    return time.perf_counter()
 
 
 def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float:
@@ -141,9 +162,9 @@ def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float
     marks: list[tuple[float, int]] = []
     for number in range(warmup + steps):
         if number >= warmup and (not marks or time.perf_counter() - marks[-1][0] >= STRETCH_S):
-            marks.append((time.perf_counter(), number))
+            marks.append((now(), number))
         step()
-    marks.append((time.perf_counter(), warmup + steps))
+    marks.append((now(), warmup + steps))
     return statistics.median((b[0] - a[0]) / (b[1] - a[1]) for a, b in pairwise(marks))
 
 

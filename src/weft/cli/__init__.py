@@ -6,7 +6,7 @@ import sys
 
 import typer
 
-from weft.cli import listings, many_runs, run_folders, scripts, sites, training
+from weft.cli import doctor, listings, many_runs, run_folders, scripts, sites, training
 from weft.cli.exit_status import exit_status_of
 
 app = typer.Typer(
@@ -30,6 +30,7 @@ for command in (
     sites.site,
     training.key,
     training.probe,
+    doctor.doctor,
     run_folders.diff,
     run_folders.export,
     run_folders.suggest,

@@ -59,9 +59,10 @@ class AgentSession(Session):
         nodes: The agents that are connected, in order of rank.
         change: What has happened to the agents since ``place`` was last called, or "" if nothing has.
         shares_stdin: Whether process 0 reads the launcher's standard input, if it runs on this machine.
+        keeps_copy: Whether another host keeps a copy of each run.
     """
 
-    shares_stdin = False
+    shares_stdin, keeps_copy, _is_aborted = False, True, False
 
     def __init__(self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None) -> None:
         self.nodes: list[Node] = []
@@ -140,7 +141,7 @@ class AgentSession(Session):
 
     def copy_holder(self) -> Node | None:
         """Return an agent on another host that can keep a copy of the run, preferably not on the first one listed."""
-        nodes = self.nodes
+        nodes = self.nodes if self.keeps_copy else []
         own = {node.host for node in nodes if node.channel is None}
         return min((node for node in nodes if node.host not in own), key=lambda n: n.host == 0, default=None)
 
@@ -275,7 +276,15 @@ class AgentSession(Session):
             assert self._agent is not None
             self._agent.obey(command)
 
+    def abort(self) -> None:
+        """Make ``poll`` raise, after which the session must be closed. This is safe to call from any thread."""
+        self._is_aborted = True
+        if "local" in vars(self):
+            self.local.abort()
+
     def poll(self, timeout_s: float) -> list[SessionEvent]:
+        if self._is_aborted:
+            raise MemberFailed("The run was aborted.")
         wait_ready(
             [self.inbox.fileno(), *([self.local.fileno()] if self._agent else ())], 0 if self._lost else timeout_s
         )

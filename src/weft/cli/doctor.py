@@ -1,0 +1,45 @@
+"""The command that checks a machine."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from weft.cli.arguments import Json
+from weft.cli.console import PipedConsole, print_json
+
+
+def doctor(
+    hosts: Annotated[
+        str,
+        typer.Option(metavar="NAMES", help="Check these machines through ssh, as in a,b:4, instead of this one."),
+    ] = "",
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Also check NCCL between the hosts. Its traffic is not encrypted.")
+    ] = False,
+    timeout: Annotated[float, typer.Option(help="Seconds after which a single check fails.")] = 90,
+    json_: Json = False,
+) -> None:
+    """Check that this machine can train with every pattern.
+
+    Checks versions, the driver, GPUs, NCCL and shared memory, and compares a short run of each pattern with one
+    process. Exits with status 1 if a check fails.
+    """
+    import msgspec
+
+    from weft.doctor.checks import diagnose
+    from weft.doctor.findings import render
+
+    progress = PipedConsole(stderr=True)
+    with progress.status("Starting") as status:
+        show = status.update if progress.is_terminal else progress.print
+        findings = diagnose(hosts, insecure, timeout, lambda name: show(f"Checking {name}"))
+    console = PipedConsole(stderr=json_)
+    console.width = console.width if console.is_terminal else 120
+    console.print(render(findings))
+    passed = all(each.status != "failed" for each in findings)
+    if json_:
+        print_json({"passed": passed, "checks": msgspec.to_builtins(findings)})
+    if not passed:
+        raise typer.Exit(1)

@@ -1,0 +1,1 @@
+"""`weft doctor`, which checks that a machine can train with every pattern."""

@@ -1,0 +1,109 @@
+"""The results of `weft doctor`, and the rules that turn facts about a machine into results."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+from rich import box
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from weft.report.formatting import format_bytes
+
+Status = Literal["ok", "warning", "failed", "skipped"]
+STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red", "skipped": "dim"}
+MIN_SHM_BYTES = 1 << 30  # what NVIDIA recommends for containers that use NCCL
+HIDE_GPUS = "To train on CPUs instead, set CUDA_VISIBLE_DEVICES to an empty string."
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one check. ``host`` is empty for this machine, and for a check that spans hosts."""
+
+    status: Status
+    detail: str
+    remedy: str = ""
+    check: str = ""
+    host: str = ""
+    device: str = ""
+
+
+class Driver(msgspec.Struct, frozen=True, kw_only=True):
+    """What the NVIDIA driver and torch each report about a machine's GPUs."""
+
+    version: str = ""
+    cuda: tuple[int, int] | None = None  # the newest CUDA version that the driver supports; None without a driver
+    gpus: int = 0  # according to the driver, which ignores CUDA_VISIBLE_DEVICES
+    is_hidden: bool = False  # CUDA_VISIBLE_DEVICES hides all GPUs
+    torch_cuda: str = ""  # the CUDA version that torch was built for
+    torch_gpus: int = 0  # that torch can use
+    error: str = ""  # why torch cannot initialize CUDA
+    other: str = ""  # the type of an accelerator that Weft does not support
+
+
+def judge_driver(found: Driver) -> Finding:
+    cuda = ".".join(map(str, found.cuda or ()))
+    name = " ".join(filter(None, ["NVIDIA driver", found.version, cuda and f"(CUDA {cuda})"]))
+    if found.torch_gpus:
+        return Finding("ok", f"{name}; " * bool(cuda) + f"torch sees {count(found.torch_gpus, 'GPU')}")
+    if found.other:
+        return Finding("warning", f"torch sees an accelerator of type {found.other}", "Weft trains on the CPUs here.")
+    if not found.gpus and not found.cuda:
+        return Finding("skipped", "no NVIDIA driver found")
+    gpus = f"{name} has {count(found.gpus, 'GPU')}"
+    if found.is_hidden:
+        return Finding("warning", f"{gpus}, hidden by CUDA_VISIBLE_DEVICES", "Unset that variable to use GPUs.")
+    if not found.gpus:
+        return Finding("warning", gpus, "If this machine has GPUs, check nvidia-smi. Start containers with --gpus all.")
+    if not found.torch_cuda:
+        return Finding(
+            "failed",
+            f"{gpus}, but torch was built without CUDA",
+            f"Install a CUDA build of torch from https://pytorch.org/get-started/locally/. {HIDE_GPUS}",
+        )
+    if found.cuda and found.cuda[0] < int(found.torch_cuda.partition(".")[0]):  # minor versions are compatible
+        return Finding(
+            "failed",
+            f"{name} is too old for this torch, which was built for CUDA {found.torch_cuda}",
+            f"Update the driver, or install a torch that was built for CUDA {found.cuda[0]}. {HIDE_GPUS}",
+        )
+    return Finding(
+        "failed",
+        f"{gpus}, but torch cannot use any: {found.error}",
+        f"Check nvidia-smi and CUDA_VISIBLE_DEVICES. Reboot if the driver was just updated. {HIDE_GPUS}",
+    )
+
+
+def judge_shared_memory(free_bytes: int, gpus: int) -> Finding:
+    """Judge the free space in /dev/shm. Weft's own shared memory does not use it, but NCCL does."""
+    detail = f"collectives are correct; {format_bytes(free_bytes)} free in /dev/shm"
+    if gpus > 1 and free_bytes < MIN_SHM_BYTES:
+        return Finding("warning", detail, "NCCL may need 1 GB in /dev/shm. Start containers with --shm-size=2g.")
+    return Finding("ok", detail)
+
+
+def count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def render(findings: Sequence[Finding]) -> RenderableType:
+    """Render a plain-text table, followed by the remedies and a summary."""
+    hosts = ["host"] * any(each.host for each in findings)
+    table = Table(box=box.MARKDOWN, show_edge=False, pad_edge=False)
+    for name in (*hosts, "check", "result", "device", "detail"):
+        table.add_column(name, overflow="fold", no_wrap=name in ("check", "result"))
+    remedies: dict[str, list[str]] = {}
+    for each in findings:
+        status = Text(each.status, style=STYLES[each.status])
+        table.add_row(*[Text(each.host or "all")] * len(hosts), each.check, status, each.device, Text(each.detail))
+        if each.remedy:
+            remedies.setdefault(each.remedy, []).append(each.check + f" on {each.host}" * bool(each.host))
+    tally = Counter(each.status for each in findings)
+    return Group(
+        table,
+        *(Text(f"\n{', '.join(checks)}: {remedy}") for remedy, checks in remedies.items()),
+        Text("\n" + ", ".join(f"{number} {status}" for status, number in tally.items()), style="bold"),
+    )
