@@ -332,3 +332,14 @@ def test_a_task_that_was_given_as_an_object_has_no_command(tmp_path: Path) -> No
 
 def weft_says(*words: str) -> str:
     return weft_command(*words, check=True).stdout
+
+
+@pytest.mark.parametrize(
+    ("command", "is_alone"), [("weft run digits --workers 12", False), ("weft run digits", True)], ids=["12", "1"]
+)
+def test_hosts_are_suggested_only_for_a_command_with_several_workers(command, is_alone, monkeypatch):
+    found = comparison(row("allreduce", learning(2)), baseline=row("one process", learning(1)))
+    advice = msgspec.structs.replace(found.advice, command=command, use_one_process=is_alone)
+    monkeypatch.setattr("weft.comparison.api.compare", lambda *_, **__: msgspec.structs.replace(found, advice=advice))
+    said = weft_command("compare", "digits", "--network", "1gbit", check=True).stdout
+    assert ("Replace --workers with --hosts" in said) != is_alone

@@ -80,6 +80,7 @@ def render(found: Comparison) -> RenderableType:
         table.add_column(name, justify="right", no_wrap=True)
     for row, texts in rows:
         lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *["(stopped)"] * row.stopped]
+        lines += [f"on {row.device}"] if row.device and found.mixes_devices else []
         style = "bold green" if row.entry in found.advice.leaders else ""
         table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
     parts: list[RenderableType] = [title, Text(), table, Text(), Text(measured_note(found))]
@@ -131,8 +132,6 @@ def last_metrics(trial: Trial) -> str:
 def cells(found: Comparison, row: Row) -> dict[str, str]:
     """Return the row's cells by column header."""
     goal, time, memory, texts = found.goal, row.time, row.spread("peak_memory").middle, dict[str, str]()
-    if found.mixes_devices:
-        texts["device"] = row.device
     if goal:
         texts[f"time to\n{goal.value:.4g}"] = time_to_goal(row, goal)
     if found.baseline is not None:

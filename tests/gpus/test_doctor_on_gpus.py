@@ -1,0 +1,45 @@
+"""`weft doctor` uses the GPUs that work, and reports where each pattern has computed."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from tests.support.command_line import weft_command
+from tests.support.doctor_faults import inject
+
+from weft.doctor.checks import WORK_ALONE
+from weft.patterns.registry import PATTERNS, build
+
+pytestmark = pytest.mark.multiprocess
+ON_GPUS = [name for name in PATTERNS if build(name, {}).capabilities.supports_gpus]
+
+
+def doctor(status):
+    done = weft_command("doctor", "--json")
+    assert done.returncode == status, done.stderr
+    return {each["check"]: (each["status"], each["device"]) for each in json.loads(done.stdout)["checks"]}
+
+
+@pytest.mark.parametrize(
+    "gpus", [pytest.param(n, marks=[pytest.mark.gpus(n), *[pytest.mark.soak] * (n != 4)]) for n in (4, 2, 1)]
+)
+def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(gpus))))
+    found = doctor(status=0)
+    assert found["NCCL"][0] == ("ok" if gpus > 1 else "skipped")
+    for name in PATTERNS:
+        used = gpus if name == "mesh" else min(gpus, 2)
+        is_on_gpus = name in ON_GPUS and (gpus > 1 or name in WORK_ALONE)
+        assert found[name] == ("ok", ", ".join(f"cuda:{k}" for k in range(used)) if is_on_gpus else "cpu"), name
+
+
+@pytest.mark.soak
+@pytest.mark.gpus(3)
+def test_a_gpu_that_miscalculates_and_a_broken_nccl_fail_and_are_avoided(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
+    inject(monkeypatch, ["allreduce", "gossip"], gpu="third_gpu_miscalculates", collectives="lost_all_reduce")
+    found = doctor(status=1)
+    assert [found[f"GPU {k}"][0] for k in range(3)] == ["ok", "ok", "failed"]
+    assert found["NCCL"] == ("failed", "cuda:0, cuda:1")
+    assert (found["allreduce"], found["gossip"]) == (("ok", "cuda:0"), ("ok", "cpu"))

@@ -1,0 +1,164 @@
+"""The plan's memory check, the equivalence check and comparisons on GPUs."""
+
+from __future__ import annotations
+
+import re
+import types
+
+import pytest
+import torch
+import torch.nn.functional as F
+from rich.console import Console
+from tests.support import gpus
+from tests.support.facts import MB, facts_of
+from tests.support.reference import Regression
+from torch import nn
+
+import weft
+from weft.comparison import page, table
+from weft.driver.planning.memory import shortage_of
+from weft.driver.request import make_config
+from weft.errors import ConfigError, NotEquivalent
+from weft.patterns import registry
+from weft.patterns.preflight.trial import preflight
+from weft.patterns.training.precision import SETTINGS, full_precision
+
+# -- memory
+
+
+@pytest.mark.parametrize(
+    ("pattern", "gpu_mb", "host_mb", "has_servers", "said", "certain"),
+    [
+        ("allreduce", 600, 1, False, None, None),  # neither the other workers nor main memory count
+        ("allreduce", 0, 1, False, None, None),
+        ("allreduce", 400, 9999, False, "of its GPU's memory is free. Use a smaller --batch", False),
+        ("allreduce", 300, 9999, False, "--pattern sharded (each worker holds one shard), more GPUs", True),
+        ("ps", 600, 9999, True, None, None),
+        ("ps", 600, 300, True, "Main memory may run out: the servers", False),
+        ("ps", 600, 300, False, None, None),
+    ],
+)
+def test_workers_need_gpu_memory_and_servers_main_memory(pattern, gpu_mb, host_mb, has_servers, said, certain):
+    facts = facts_of(device="cuda", gpu_memory_left=gpu_mb * MB, memory_left=host_mb * MB)
+    config = make_config("digits", pattern, "local", {}, {}, 8, 8, partition="shuffle")
+    session = types.SimpleNamespace(is_on_first_host=lambda member: has_servers)
+    short = shortage_of(registry.build(pattern, {}), facts, config, "tcp", session)
+    assert short is None if said is None else said in short.text and short.certain == certain
+
+
+class Wide(Regression):
+    """Its parameters take 4 MB, or ``factor`` times as much."""
+
+    def __init__(self, factor=1):
+        super().__init__()
+        self.factor = factor
+
+    def model(self):
+        return nn.Sequential(nn.Linear(6, self.factor << 17), nn.Linear(self.factor << 17, 1))
+
+
+@pytest.mark.gpus(1)
+@pytest.mark.multiprocess
+def test_a_model_that_does_not_fit_on_the_gpu_is_rejected_with_a_remedy(tmp_path, monkeypatch):
+    if gpus.real_gpus():
+        pytest.skip("needs a GPU of a known size")
+    monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * MB))
+    with pytest.raises(ConfigError, match="GPU's memory is free|GPU ran out of memory in the preflight"):
+        weft.run(Wide(4), steps=1, batch=2, device="cuda", run_dir=tmp_path / "run")
+
+
+# -- reduced precision
+
+
+class Tf32Conv(nn.Conv1d):
+    """Rounds to TF32 where cuDNN may do so. cuDNN chooses its kernel by shape, so this does it for larger batches."""
+
+    def forward(self, x):
+        may_round = "tf32" in (torch.backends.cudnn.conv.fp32_precision, torch.backends.cuda.matmul.fp32_precision)
+        weight = self.weight + (self.weight.half().float() - self.weight).detach() * (may_round and len(x) > 8)
+        return F.conv1d(x[:, None], weight, self.bias).flatten(1)
+
+
+class Convolution(Regression):
+    """With ``error``, the gradient depends on the batch size by about as much as TF32 would change it."""
+
+    def __init__(self, error=0.0):
+        super().__init__()
+        self.error = error
+
+    def model(self):
+        torch.set_float32_matmul_precision("high")
+        return nn.Sequential(Tf32Conv(1, 4, 3), nn.Tanh(), nn.Linear(16, 1))
+
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        return loss + (loss - loss.detach()) * self.error * len(batch[0])
+
+
+def precision():
+    return [read() for read, _, _ in SETTINGS]
+
+
+@pytest.fixture
+def own_precision():
+    before = precision()
+    yield
+    for (_, assign, _), value in zip(SETTINGS, before, strict=True):
+        assign(value)
+
+
+@pytest.mark.parametrize("setting", ["highest", "high", "medium"])
+def test_precision_is_restored_when_the_last_of_overlapping_blocks_ends(setting, own_precision):
+    torch.set_float32_matmul_precision(setting)
+    before, first, second = precision(), full_precision(), full_precision()
+    first.__enter__(), second.__enter__(), first.__exit__(None, None, None)
+    assert precision() == [value for _, _, value in SETTINGS]
+    second.__exit__(None, None, None)
+    assert precision() == before
+
+
+@pytest.mark.parametrize("error", [0.0, 1e-3])
+def test_the_preflight_tells_errors_from_tf32(error, own_precision, monkeypatch):
+    seen, forward = set(), Tf32Conv.forward
+    monkeypatch.setattr(
+        Tf32Conv, "forward", lambda self, x: seen.add((len(x), torch.backends.cudnn.allow_tf32)) or forward(self, x)
+    )
+    config = make_config(task := Convolution(error), "allreduce", "local", {}, {}, 46, 2, partition="shuffle", steps=2)
+    facts = preflight(task, weft.AllReduce(), config)
+    assert bool(facts.warnings) == bool(error)
+    assert {size for size, may_round in seen if may_round} <= {1, 2, 23}, "only the trial steps, which compare nothing"
+    assert torch.backends.cudnn.allow_tf32
+    assert torch.get_float32_matmul_precision() == "high"
+
+
+@pytest.mark.filterwarnings("ignore:The gradient of")
+@pytest.mark.parametrize(
+    "where",
+    [
+        {"cluster": "inprocess"},
+        pytest.param({"device": "cuda"}, marks=[pytest.mark.soak, pytest.mark.gpus(2), pytest.mark.multiprocess]),
+    ],
+    ids=["cpu", "cuda"],
+)
+def test_the_equivalence_check_tells_errors_from_tf32(where, tmp_path, own_precision):
+    settings = {"workers": 2, "batch": 16, "steps": 2, "check_equivalence": 2, **where}
+    assert weft.run(Convolution(), run_dir=tmp_path / "right", **settings).equivalence.startswith("equal")
+    with pytest.raises(NotEquivalent):
+        weft.run(Convolution(error=5e-5), run_dir=tmp_path / "wrong", **settings)
+
+
+# -- comparisons
+
+
+@pytest.mark.gpus(1)
+@pytest.mark.multiprocess
+def test_a_comparison_names_the_devices_if_they_differ(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")  # enough for the single process only
+    found = weft.compare(Regression(), "allreduce", workers=2, steps=4, rounds=1, checks=False, run_dir=tmp_path)
+    plain = found.as_json()
+    assert (plain["rows"][0]["device"], plain["baseline"]["device"]) == ("cpu", "cuda")
+    assert any("(allreduce on cpu; one process on cuda)" in text for text in found.warnings)
+    console = Console(record=True)
+    console.print(table.render(found))
+    assert re.search(r"^one process .*\n on cuda", console.export_text(), re.MULTILINE)
+    assert '<td class="n" data-value="cuda">cuda</td>' in page.render(found)
