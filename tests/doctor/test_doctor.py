@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
+import signal
 import subprocess
 import tempfile
 
@@ -117,6 +118,20 @@ def test_a_check_that_hangs_fails_and_the_next_one_passes(what, tmp_path, monkey
         examiner.check("next", lambda: examiner.train("allreduce", 2, "cpu"), "")
     assert [each.status for each in found] == ["failed", "ok"]
     assert found[0].detail == "No result within 2 s."
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("kind", ["eval", pytest.param("started", marks=pytest.mark.soak)])
+def test_a_signal_ends_the_command_even_at_the_end_of_a_run(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(
+        Examiner, "on_event", lambda _, event: event.kind == kind and signal.raise_signal(signal.SIGTERM)
+    )
+    done = weft_command("doctor")
+    assert done.returncode == 130
+    assert "Stopped before all checks had run" in done.stderr
+    assert "Checking localsgd" not in done.stderr
     assert not list(tmp_path.iterdir())
 
 

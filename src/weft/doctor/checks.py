@@ -124,8 +124,8 @@ class Examiner(Observer):
         try:
             with self._time_limit(expired):
                 found = examine()
-        except Interrupted:
-            raise
+        except Interrupted as error:  # its message is about a run, whose folder is gone
+            raise Interrupted("Stopped before all checks had run.") from error
         except Exception as error:
             self.close()
             why = one_line(error.message if isinstance(error, WeftError) else f"{type(error).__name__}: {error}")
@@ -289,7 +289,9 @@ class Examiner(Observer):
             session, folder = self.session(), str(Path(scratch, "run"))
             session.is_task_checked = True
             try:
-                start(config, session, self, folder)
+                start(config, session, self, folder, interrupts := Interrupts())
+                if interrupts.count:  # the signal came too late to stop the run
+                    raise Interrupted("Stopped.")
                 payload = {"workers": workers, "folder": folder, "config": {"device": "cpu"}}
                 difference = call(session.local, self, "weft.doctor.task:compare", payload)["difference"]
             except BaseException:
