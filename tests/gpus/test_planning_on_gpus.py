@@ -17,11 +17,13 @@ from torch import nn
 import weft
 from weft.comparison import page, table
 from weft.driver.planning.memory import shortage_of
-from weft.driver.request import make_config
+from weft.driver.planning.prepare import prepare
+from weft.driver.request import make_config, open_cluster
 from weft.errors import ConfigError, NotEquivalent
 from weft.patterns import registry
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.precision import SETTINGS, full_precision
+from weft.report.exporters import Silent
 
 # -- memory
 
@@ -47,24 +49,27 @@ def test_workers_need_gpu_memory_and_servers_main_memory(pattern, gpu_mb, host_m
 
 
 class Wide(Regression):
-    """Its parameters take 4 MB, or ``factor`` times as much."""
+    """Its parameters take 32 bytes per unit of ``width``, and its activations 4 more for each example."""
 
-    def __init__(self, factor=1):
+    def __init__(self, width):
         super().__init__()
-        self.factor = factor
+        self.width = width
 
     def model(self):
-        return nn.Sequential(nn.Linear(6, self.factor << 17), nn.Linear(self.factor << 17, 1))
+        return nn.Sequential(nn.Linear(6, self.width), nn.Linear(self.width, 1))
 
 
 @pytest.mark.gpus(1)
 @pytest.mark.multiprocess
-def test_a_model_that_does_not_fit_on_the_gpu_is_rejected_with_a_remedy(tmp_path, monkeypatch):
+def test_the_free_gpu_memory_is_measured_and_running_out_has_a_remedy(tmp_path, monkeypatch):
     if gpus.real_gpus():
         pytest.skip("needs a GPU of a known size")
     monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * MB))
-    with pytest.raises(ConfigError, match="GPU's memory is free|GPU ran out of memory in the preflight"):
-        weft.run(Wide(4), steps=1, batch=2, device="cuda", run_dir=tmp_path / "run")
+    config = make_config(Wide(4096), "allreduce", "local", {}, {}, 2, 1, partition="shuffle", steps=1)
+    with open_cluster(config) as session:
+        assert prepare(config, session, Silent(), None).facts.gpu_memory_left == 8 * MB
+    with pytest.raises(ConfigError, match="GPU ran out of memory in the preflight"):
+        weft.run(Wide(MB), steps=1, batch=2, run_dir=tmp_path / "run")
 
 
 # -- reduced precision

@@ -60,6 +60,10 @@ def learn_facts(seat: ProcessHandle) -> None:
             "Stop other programs on that GPU, or use a smaller --batch, more workers, or a smaller model. "
             f"torch reports: {error}"
         ) from error
+    if facts.device == "cuda":  # what this process has reserved is free again before the workers start
+        facts = msgspec.structs.replace(
+            facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
+        )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})

@@ -84,7 +84,6 @@ def preflight(
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
-    gpu_left = torch.cuda.mem_get_info()[0] if device.type == "cuda" else 0
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
@@ -191,7 +190,6 @@ def preflight(
         gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
         cores=cores,
         memory_left=left,
-        gpu_memory_left=gpu_left,
         federated=FederatedFacts(
             client_examples=data.clients,
             evaluated_clients=data.evaluated_clients,
