@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 
 import pytest
 from tests.support.command_line import weft_command
 from tests.support.doctor_faults import inject
+from tests.support.ssh_hosts import SshHost, ssh_hosts
+from tests.support.ssh_runs import assert_clean, output_of
 
 from weft.doctor.checks import WORK_ALONE
 from weft.patterns.registry import PATTERNS, build
@@ -43,3 +46,20 @@ def test_a_gpu_that_miscalculates_and_a_broken_nccl_fail_and_are_avoided(monkeyp
     assert [found[f"GPU {k}"][0] for k in range(3)] == ["ok", "ok", "failed"]
     assert found["NCCL"] == ("failed", "cuda:0, cuda:1")
     assert (found["allreduce"], found["gossip"]) == (("ok", "cuda:0"), ("ok", "cpu"))
+
+
+@pytest.mark.soak
+@pytest.mark.hosts
+@pytest.mark.gpus(1)
+def test_nccl_is_checked_between_hosts_with_insecure(tmp_path, monkeypatch):
+    simulator, boot = {name: value for name, value in os.environ.items() if name.startswith("SIMULATED_")}, SshHost.boot
+    if not simulator:
+        pytest.skip("the hosts would share the real GPUs")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setattr(SshHost, "boot", lambda host: host.env.update(simulator) or boot(host))
+    with ssh_hosts(tmp_path, 2) as (a, b):
+        output = output_of(a.weft("doctor", "--hosts", "a,b", "--insecure", "--json"))
+        found = {each["check"]: each for each in json.loads(output.splitlines()[-1])["checks"] if not each["host"]}
+        assert found["NCCL"]["status"] == "ok"
+        assert {found[name]["device"] for name in ON_GPUS} == {"cuda:0"}
+        assert_clean(a, b)

@@ -169,7 +169,7 @@ class Examiner(Observer):
 
     def session(self, workers: int = 1) -> ProcessSession | AgentSession:
         if self._session is None:
-            self._session = (Hosts() if self.hosts else Local()).open(PRELOAD)
+            self._session = Hosts().open(PRELOAD) if self.hosts else Local().open(PRELOAD)
             self._session.join({}, self.config)
         if isinstance(self._session, AgentSession):
             self._session.keeps_copy = False
