@@ -17,6 +17,7 @@ import weft
 from weft.config import Config, TaskRef
 from weft.driver.planning import facts as driver_facts
 from weft.errors import ConfigError
+from weft.patterns.facts import ParamFact
 from weft.patterns.registry import PATTERNS
 from weft.patterns.training import devices
 from weft.patterns.training.devices import choose_device, gpu_uuid, worker_device
@@ -68,6 +69,14 @@ def test_a_pattern_that_sends_from_host_memory_needs_no_nccl(show: Any, monkeypa
     show(2)
     monkeypatch.setattr(devices, "has_nccl", lambda: False)
     assert choose_device(config_of(link="tcp"), PATTERNS[name](), 2).device.type == "cuda"
+
+
+def test_the_transfer_buffers_of_a_ps_worker_do_not_count_toward_its_gpu() -> None:
+    facts = msgspec.structs.replace(
+        facts_of(), device="cuda", params=[ParamFact("w", (8,), "float32", 32, True, False)]
+    )
+    memory = weft.ParameterServer(servers=2).costs.worker_memory(facts, 2, "shm")
+    assert (memory["parameters"], memory["gradients"], memory["pushed"]) == (32, 32, 0)
 
 
 def test_workers_that_join_take_the_gpus_in_turn(show: Any) -> None:

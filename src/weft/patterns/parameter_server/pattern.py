@@ -303,7 +303,8 @@ class ParameterServerCosts(CostModel[ParameterServer]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        dense, lent = dense_bytes(facts), transport == "shm"
+        dense = dense_bytes(facts) if facts.device == "cpu" else 0  # the transfer buffers take no GPU memory
+        lent = transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
         comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
         slots = pattern.push_slots if lent and pattern.compress == NONE else 1
