@@ -20,6 +20,7 @@ from weft.patterns.training.attributes.attribute_state import AttributeState, ab
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating, first_evaluation
 from weft.patterns.training.pictures import has_picture, picture_of
+from weft.patterns.training.precision import full_precision
 from weft.task import Task, goals_of
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
@@ -64,6 +65,7 @@ def check_picture(task: Task, model: nn.Module) -> None:
             picture_of(task, model)
 
 
+@full_precision()
 def metrics_warning(
     task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings
 ) -> str:
