@@ -20,6 +20,8 @@ from typing import Any
 
 import msgspec
 import torch
+import torch.distributed as dist
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
 from weft.comm.collectives import byte_view
 from weft.comm.link import Link, timeout_error
@@ -59,6 +61,9 @@ class Channel:
     def expect(self, number: int) -> None:
         """Make the background thread receive ``number`` more messages, which ``take`` can then return."""
         self._begin(number, number)
+
+    def post(self, tag: Tag) -> None:
+        """Start receiving the message with ``tag``, if the background thread does not do that by itself."""
 
     def take(self, tag: Tag) -> Message:
         """Wait for the message with ``tag`` and return it. Call ``expect`` first."""
@@ -152,6 +157,54 @@ class Channel:
         return None
 
 
+class NcclChannel(Channel):
+    """A channel that sends GPU tensors with torch's point-to-point operations on the default process group.
+
+    The link carries only their dtypes and shapes, which the receiver needs first. The background thread never touches
+    the GPU. NCCL matches messages by their order and may block a send until it is received, so all ranks must call
+    ``send`` and ``post`` in one global order, across all of their channels.
+    """
+
+    def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
+        super().__init__(link, sends, peer, deadline_s)
+        self._in_flight: dict[Tag, tuple[Message, list[Any]]] = {}  # the tensors stay alive until their Works end
+        self._sent = 0  # bytes since the last flush
+
+    def send(self, tag: Tag, message: Message) -> None:
+        for done in [tag for tag, (_, works) in self._in_flight.items() if all(w.is_completed() for w in works)]:
+            self._finish(done)
+        head = bytearray(msgspec.msgpack.encode(kinds_of(message)))
+        super().send(tag, [torch.frombuffer(head, dtype=torch.uint8)])
+        # The output of a tensor-parallel layer may be a wrapper whose all-reduce is still running.
+        ready = [t.wait() if isinstance(t, AsyncCollectiveTensor) else t for t in message]
+        self._start(dist.isend, tag, [t.detach().contiguous() for t in ready])
+        self._sent += sum(t.nbytes for t in message)
+
+    def post(self, tag: Tag) -> None:
+        kinds = msgspec.msgpack.decode(super().take(tag)[0].numpy().tobytes())
+        self._start(dist.irecv, tag, [torch.empty(s, dtype=getattr(torch, name), device="cuda") for name, s in kinds])
+
+    def take(self, tag: Tag) -> Message:
+        """Return the message with ``tag``. Call ``post`` first. Only the current stream waits for the transfer."""
+        return self._finish(tag)
+
+    def flush(self) -> None:
+        super().flush()
+        self.link.traffic.bytes_sent += self._sent  # only now, because the background thread also writes to it
+        self._sent = 0
+        for tag in list(self._in_flight):
+            self._finish(tag)
+
+    def _start(self, transfer: Callable[..., Any], tag: Tag, message: Message) -> None:
+        self._in_flight[tag] = message, [transfer(byte_view(t), self.peer) for t in message if t.numel()]
+
+    def _finish(self, tag: Tag) -> Message:
+        message, works = self._in_flight.pop(tag)
+        for work in works:
+            work.wait()
+        return message
+
+
 def fail_together(channels: Sequence[Channel]) -> None:
     """Make an error on any of ``channels`` fail them all.
 
@@ -175,14 +228,17 @@ def close_all(channels: Sequence[Channel], why: CommError) -> None:
         channel.join(until)
 
 
+def kinds_of(message: Message) -> list[tuple[str, list[int]]]:
+    return [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
+
+
 def pack_message(tag: Tag, message: Message) -> torch.Tensor:
     """Serialize a message into one uint8 tensor.
 
     The result holds the header's length, a header with the tag, dtypes and shapes, and then the data of each tensor.
     Each part starts at a multiple of ``ALIGN`` bytes.
     """
-    kinds = [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
-    head = msgspec.msgpack.encode((tag, kinds))
+    head = msgspec.msgpack.encode((tag, kinds_of(message)))
     pieces = [torch.tensor([len(head)]).view(torch.uint8), torch.frombuffer(bytearray(head), dtype=torch.uint8)]
     pieces += [byte_view(t.detach().contiguous()) for t in message]
     ends, at = [], 0

@@ -237,6 +237,10 @@ class Link(ABC):
     def all_reduce_bytes(self, nbytes: int) -> int:
         """Return the number of bytes that an all-reduce of ``nbytes`` adds to this rank's ``traffic.bytes_sent``."""
 
+    def new_store(self) -> Any:
+        """Return an empty torch store that all ranks share. All ranks must call this together."""
+        raise Incompatible(f"The {self.transport!r} transport has no torch store. Use --link nccl.")
+
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each peer, to simulate a slower network."""
         raise Incompatible(
@@ -281,6 +285,9 @@ class WrappedLink(Link):
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         return self._link.all_reduce_bytes(nbytes)
+
+    def new_store(self) -> Any:
+        return self._link.new_store()
 
     def pace(self, bytes_per_s: float) -> None:
         self._link.pace(bytes_per_s)

@@ -1,7 +1,7 @@
 """A torch.distributed backend that runs on Weft's links.
 
 It lets fully_shard, DTensor and pipelines use any transport, with Weft's byte counts, tracing, mismatch checks and
-timeouts. Calls are synchronous, so every Work is already complete.
+timeouts. Calls are synchronous, so every Work is already complete. Over NCCL, ``nccl_groups`` is used instead.
 
 Torch's backend API is stable only in C++, so its use is confined to this module.
 tests/comm/test_process_group_backend.py covers what the model-parallel patterns need.
@@ -156,6 +156,14 @@ def _make(store: Any, rank: int, world: int, timeout: Any) -> LinkGroup:
     return LinkGroup(dict(_LINKS), tuple(range(world)))
 
 
+def check_no_default_group() -> None:
+    if dist.is_initialized():
+        raise CommError(
+            "torch.distributed already has a default process group in this process, but Weft needs to create its "
+            "own. Remove the call to init_process_group()."
+        )
+
+
 @contextmanager
 def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = None) -> Iterator[None]:
     """Install the link ``world`` as torch's default process group for the duration of the block.
@@ -172,13 +180,9 @@ def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = 
     if dist.is_initialized() and getattr(dist.group.WORLD, "link", None) is world:
         yield
         return
-    if dist.is_initialized():
-        raise CommError(
-            "torch.distributed already has a default process group in this process, but Weft needs to create its "
-            "own. Remove the call to init_process_group()."
-        )
+    check_no_default_group()
     if BACKEND.upper() not in dist.Backend._plugins:
-        dist.Backend.register_backend(BACKEND, _make, devices=["cpu"])
+        dist.Backend.register_backend(BACKEND, _make, devices=["cpu", "cuda"])
     _LINKS.update(groups or {})
     _LINKS[tuple(range(world.world))] = world
     try:

@@ -1,6 +1,7 @@
 """The `sharded` pattern for scripts. Each worker holds one shard of every parameter.
 
-The ``state_dict`` of the model and the optimizer is still unsharded, as the script expects.
+The ``state_dict`` of the model and the optimizer is still unsharded, as the script expects. It is gathered into host
+memory, because it may not fit on one GPU.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from weft.comm.link import Op, WrappedLink, all_gather_object
+from weft.comm.link import Link, Op, WrappedLink, all_gather_object
+from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.replica.dtensors import distributed_like, full_tensor, local
@@ -50,6 +52,10 @@ SAME_BLOCKS = (
 )
 
 
+def different_parts(lockstep: Lockstep) -> Mismatch:
+    return Mismatch(f"The workers ran different parts of the model in step {lockstep.steps + 1}. {SAME_BLOCKS}")
+
+
 class LockstepLink(WrappedLink):
     """A link that checks before each collective that all workers are at the same point of the script.
 
@@ -68,9 +74,7 @@ class LockstepLink(WrappedLink):
         try:
             yield not self.lockstep.skipping
         except Mismatch as error:
-            raise Mismatch(
-                f"The workers ran different parts of the model in step {self.lockstep.steps + 1}. {SAME_BLOCKS}"
-            ) from error
+            raise different_parts(self.lockstep) from error
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         with self._together() as exchanges:
@@ -107,13 +111,17 @@ class ShardedTraining(Synchronous):
         self.log = WeightedGatherLog()
         self.at_end = contextlib.ExitStack()
         on_error = sys.excepthook
-        self.at_end.enter_context(process_groups(LockstepLink(self.lockstep)))
+        if self.link.transport == "nccl":
+            self.at_end.enter_context(nccl_groups(self.link, {}, self._admit))
+        else:
+            self.at_end.enter_context(process_groups(LockstepLink(self.lockstep)))
         sys.excepthook = on_error  # torch's hook would prefix every line with the rank
         self.at_end.enter_context(patch_dtensor_for_scripts())
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = RunningBuffers(self.replica, self.link)
+        mesh = make_mesh(self.link, self.device, {"sharded": self.link.world})
         self.successors = shard(
-            self.modules, self.link.world, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
+            self.modules, mesh, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
         )
         #: The state_dict methods that one worker may call alone. The others help gather at their next lockstep check.
         self.state_dicts: list[Callable[[], Any]] = []
@@ -128,6 +136,13 @@ class ShardedTraining(Synchronous):
             self.state_dicts.append(module.state_dict)
             self.handles.append(module.register_state_dict_post_hook(Hook(gather)))
             self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._before_load)))
+
+    def _admit(self, link: Link, nbytes: int) -> bool:
+        """Make the checks of ``LockstepLink`` before a collective on NCCL. Return False if the step is skipped."""
+        sizes = self.lockstep.agree(Call.PARTS, nbytes)
+        if not self.lockstep.skipping and len(set(sizes)) > 1:
+            raise different_parts(self.lockstep)
+        return not self.lockstep.skipping
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if type(optimizer) not in ELEMENTWISE:
@@ -208,7 +223,7 @@ class ShardedTraining(Synchronous):
         def gather(value: Any) -> Any:
             if id(value) not in gathered:
                 found = full_tensor(value)
-                gathered[id(value)] = found if keeps else None
+                gathered[id(value)] = None if not keeps else found.cpu() if isinstance(found, Tensor) else found
             return gathered[id(value)]
 
         if isinstance(owner, Optimizer):
@@ -233,9 +248,7 @@ class ShardedTraining(Synchronous):
         self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
         last, first, late, *used = largest.tolist()
         if last != -first:
-            raise Mismatch(
-                f"The workers ran different parts of the model in step {self.lockstep.steps + 1}. {SAME_BLOCKS}"
-            )
+            raise different_parts(self.lockstep)
         for p, is_used in zip(params, used, strict=True):
             self.log.used.discard(id(p))
             if not is_used:  # AdamW would update the parameter even with a zero gradient
@@ -258,7 +271,7 @@ class ShardedTraining(Synchronous):
             forget_forward(module)
 
     def gradients(self) -> dict[str, Tensor]:
-        return {name: full_tensor(p.grad) for name, p in self.params.items() if p.grad is not None}
+        return {name: full_tensor(p.grad).cpu() for name, p in self.params.items() if p.grad is not None}
 
     def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         for name, gradient in gradients.items():

@@ -260,6 +260,9 @@ class TorchDistLink(Link):
         self._error = error
         self.close()
 
+    def new_store(self) -> Store:
+        return self._groups.new_store()
+
     def interrupt(self, error: CommError) -> None:
         self._groups.interrupt(error)
 

@@ -139,6 +139,10 @@ class ProcessGroups:
                 raise lost
             lost = self._interruption or self._peers.find_lost(describe_call())
 
+    def new_store(self) -> Any:
+        number = self._store.add(f"stores/{self._gloo.rank()}", 1)
+        return _torch_distributed().PrefixStore(f"store {number}", self._store)
+
     def interrupt(self, error: CommError) -> None:
         """Make a ``wait`` on Gloo raise ``error`` shortly. Call this from another thread."""
         self._interruption = error

@@ -34,9 +34,11 @@ class TransportChoice:
         ``speed`` is the measured speed of the first link, which connects all workers.
         """
         config = self.config
+        # NCCL carries a pipeline's tensors itself, and leaves only their shapes to the background link.
+        aside = "tcp" if self.name == "nccl" else cost.background_transport(self.name, config.link)
         return [
             LinkSpec(
-                cost.background_transport(self.name, config.link) if group.aside else self.name,
+                aside if group.aside else self.name,
                 len(group.members),
                 config.deadline_s,
                 nbytes=group.nbytes + HEAP_SLACK,

@@ -65,7 +65,7 @@ class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
     preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight"
     tier: ClassVar[Literal["beta"]] = "beta"
-    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, supports_gpus=False)
+    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True)
 
     accumulate: int = field(
         default=1,
@@ -194,7 +194,7 @@ class SplitCosts(CostModel[SplitPattern]):
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
         pattern = self.pattern
-        if not facts.step_s:
+        if not facts.step_s or facts.device != "cpu":  # the preflight timed the model on the CPU
             return None
         halves = (
             (half.split(facts, config.workers // 2), pattern.name, use) for half, use in pattern._halves(config.workers)

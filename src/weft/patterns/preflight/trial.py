@@ -83,7 +83,8 @@ def preflight(
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
-    device, why_device = choose_device(config, pattern, per_host, shares_gpus)
+    target, why_device = choose_device(config, pattern, per_host, shares_gpus)
+    device = torch.device("cpu") if pattern.capabilities.splits_model else target  # the model may not fit on one GPU
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
@@ -156,7 +157,7 @@ def preflight(
         )
     momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
     cores = max(1.0, usable_cores() / config.threads)
-    beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
+    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
     writes = step.writes or evaluation.writes
     tried = TriedTask(
         task, config, model, optimizer, schedule, batch_of, some[0], held_out, beside, bool(step.sparse), writes
@@ -185,9 +186,9 @@ def preflight(
         warnings=[text for text in messages if text],
         about_loss=about_loss,
         casting=casting,
-        device=device.type,
+        device=target.type,
         why_device=why_device,
-        gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
+        gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
         cores=cores,
         memory_left=left,
         federated=FederatedFacts(

@@ -121,7 +121,8 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
     """Return a warning if the model has a SyncBatchNorm layer and there are several workers, or "".
 
     The layer does not synchronize, because most patterns create no torch process group. Patterns that split the model
-    (``splits=True``) do create one, but the layer then requires GPUs, so Incompatible is raised instead.
+    (``splits=True``) do create one, but its ranks do not all run the layer on different examples, so Incompatible is
+    raised instead.
     """
     name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
     if name is None or workers == 1:
@@ -130,8 +131,8 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
     remedy = "GroupNorm and LayerNorm give the same result as a single process"
     if splits:
         raise Incompatible(
-            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}, so use one of them instead. BatchNorm also "
-            "works, but normalizes each local batch or micro-batch separately."
+            f"{does} is not supported when the model is split across workers. {remedy}, so use one of them instead. "
+            "BatchNorm also works, but normalizes each local batch or micro-batch separately."
         )
     return (
         f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "

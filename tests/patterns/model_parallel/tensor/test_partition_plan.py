@@ -115,9 +115,8 @@ def test_so_are_those_that_are_drawn_by_shape(mesh: DeviceMesh, kind: str) -> No
 
 
 def test_what_torch_draws_by_the_part_is_refused(mesh: DeviceMesh) -> None:
-    for draw in (lambda t: torch.native_dropout(t, 0.5, True), lambda t: F.rrelu(t, training=True)):
-        with pytest.raises(RuntimeError, match="samples random numbers"):
-            draw(part(torch.ones(3, 8), mesh, 1))
+    with pytest.raises(RuntimeError, match="samples random numbers"):
+        F.rrelu(part(torch.ones(3, 8), mesh, 1), training=True)
 
 
 # -- what is found

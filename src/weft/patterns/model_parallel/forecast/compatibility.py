@@ -17,10 +17,6 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"--pattern {pattern} needs one process per worker, but --cluster inprocess runs all workers in a single "
             "process. Use --cluster local."
         )
-    if facts.device != "cpu":
-        raise Incompatible(
-            f"{pattern} supports only CPUs, but the device is a GPU. Use --device cpu, or --pattern allreduce."
-        )
     if sparse := [p.name for p in facts.params if p.sparse]:
         raise Incompatible(
             f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "

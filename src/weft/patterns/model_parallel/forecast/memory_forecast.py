@@ -50,10 +50,12 @@ def _gathered_bytes(split: ModelSplit) -> int:
     """Estimate the peak bytes that FSDP needs for gathered parameters and their gradients during the backward pass.
 
     The estimate covers the largest block, the parameters outside any block, and the communication buffer. Without
-    resharding, it includes the parameters of all blocks, because they stay gathered.
+    resharding, it includes the parameters of all blocks, because they stay gathered. On GPUs, the next block's
+    all-gather and the previous block's reduce-scatter are in flight at the same time.
     """
     facts = split.facts
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
     rest = sum(p.nbytes for p in facts.params) - in_blocks
     gathered = largest if split.reshard_after_forward else in_blocks
+    gathered += 2 * largest if facts.device != "cpu" else 0
     return (2 * rest + gathered + largest + max(rest, largest)) // split.layout.tensor

@@ -16,6 +16,7 @@ from weft.patterns.model_parallel.scaled_facts import compute_s
 
 def notes(split: ModelSplit) -> list[str]:
     return [
+        *_preflight(split),
         *_stages(split),
         *_tensor_parallelism(split),
         *_gathered_blocks(split),
@@ -32,6 +33,11 @@ def why_not_deferred(split: ModelSplit) -> str:
         if split.layout.pipeline > 1
         else split.facts.sharding.why_not_deferred
     )
+
+
+def _preflight(split: ModelSplit) -> Iterator[str]:
+    if split.facts.device != "cpu":
+        yield "The preflight ran on the CPU, because the model may not fit on one GPU. Times in this plan are CPU times."
 
 
 def _stages(split: ModelSplit) -> Iterator[str]:
@@ -99,7 +105,8 @@ def _initialization(split: ModelSplit) -> Iterator[str]:
     if split.layout.world == split.layout.data:
         return
     if why := why_not_deferred(split):
-        yield f"Each worker builds the full model before it keeps its part: {why}."
+        where = "" if split.facts.device == "cpu" else " in host memory"
+        yield f"Each worker builds the full model{where} before it keeps its part: {why}."
     else:
         yield "The model is initialized block by block, so no worker ever holds all of it."
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.cost import all_gather_bytes, background_transport, reduce_scatter_bytes
+from weft.cost import all_gather_bytes, background_transport, reduce_scatter_bytes, ring_all_reduce_bytes
 from weft.patterns.aspects import tail_numel
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
@@ -37,10 +37,14 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     facts, layout = split.facts, split.layout
     told = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
     sent = {WORLD: Traffic(bytes_for(told, layout.world), 1)}
+    # On NCCL, FSDP and DTensor bypass the link and its headers, so they send as much as over shared memory.
+    direct = (ring_all_reduce_bytes, "shm") if transport == "nccl" else (bytes_for, transport)
     if layout.tensor > 1:
-        sent[TENSOR] = _activations(split, bytes_for, transport)
+        sent[TENSOR] = _activations(split, *direct)
     if layout.sharded > 1:
-        sent[SHARDED] = _gathered_parameters(split, bytes_for, transport)
+        nbytes, exchanges = _gathered_parameters(split, *direct)
+        checks = exchanges * bytes_for(16, layout.sharded) if transport == "nccl" else 0  # two int64 per collective
+        sent[SHARDED] = Traffic(nbytes + checks, exchanges)
     if layout.data > 1:
         sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent

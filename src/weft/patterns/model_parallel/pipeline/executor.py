@@ -13,12 +13,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from weft.comm.channel import Channel, close_all, fail_together
-from weft.comm.link import Link
+from weft.comm.channel import Channel, NcclChannel, close_all, fail_together
 from weft.errors import CommError, PeerLost
-from weft.patterns.facts import PipelineFacts
+from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
-from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order
+from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, channel_order, issue_order
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
@@ -29,7 +28,6 @@ from weft.patterns.training.batches import check_loss
 from weft.patterns.training.parameter_replacement import replace_parameters
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.patterns.training.running_buffers import buffer_slots, discard_writes
-from weft.task import Task
 
 
 class ForwardResult(NamedTuple):
@@ -52,23 +50,16 @@ class PipelineExecutor:
 
     Args:
         place: This worker's pipeline rank.
-        groups: Maps ``channel_name(source, target)`` to the link that carries tensors between those two workers.
         row: The global rank of each worker in the pipeline.
         running: The names of the buffers that a training step writes to.
     """
 
     def __init__(
         self,
-        task: Task,
-        model: nn.Module,
-        chosen: ChosenPipeline,
-        place: int,
-        facts: PipelineFacts,
-        groups: Mapping[str, Link],
-        row: Sequence[int],
-        running: Collection[str],
-        deadline_s: float,
+        ctx: Context, model: nn.Module, chosen: ChosenPipeline, place: int, row: Sequence[int], running: Collection[str]
     ) -> None:
+        task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.config.deadline_s
+        assert facts is not None
         self.task, self.model, self.place, self.made_of = task, model, place, facts.made_of
         self.through_time, self.num_items = facts.through_time, len(facts.items)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
@@ -76,6 +67,7 @@ class PipelineExecutor:
         self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
         self.program, self.stages = chosen.program, chosen.stages
         self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
+        self.staged.device = ctx.device  # this worker's stages may have no parameters
         self.before_forward: Callable[[], None] = lambda: (
             None
         )  # called before each micro-batch, to check for side effects of the task's code
@@ -83,14 +75,15 @@ class PipelineExecutor:
             (at, max(facts.uses[n])) for n, each in buffer_slots(model, running).items() for at in each
         ]
         orders = channel_order(self.program)
-        self.rank = row[place]
+        self.rank, self.order = row[place], issue_order(self.program, place)
+        kind = NcclChannel if ctx.link.transport == "nccl" else Channel
         self.out: dict[int, Channel] = {}  # by the peer's pipeline rank
         self.into: dict[int, Channel] = {}
         for at, to in orders:
             if at == place:
-                self.out[to] = Channel(groups[channel_name(at, to)], True, row[to], deadline_s)
+                self.out[to] = kind(groups[channel_name(at, to)], True, row[to], deadline_s)
             elif to == place:
-                self.into[at] = Channel(groups[channel_name(at, to)], False, row[at], deadline_s)
+                self.into[at] = kind(groups[channel_name(at, to)], False, row[at], deadline_s)
         fail_together(self.channels)
         self.coming = {at: len(orders[at, place]) for at in self.into}
         self.own_stages = [k for k, worker in enumerate(self.program.placement) if worker == place]
@@ -120,11 +113,15 @@ class PipelineExecutor:
         for at, channel in self.into.items():
             channel.expect(self.coming[at])
         with self._seeded(run.seed_item):
-            for action in self.program.actions[self.place]:
-                run.do(action)
+            for each in self.order:
+                run.transfer(each) if isinstance(each, Transfer) else run.do(each)
         for channel in self.out.values():
             channel.flush()
-        return run.losses
+        return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
+
+    def take(self, sender: int, tag: Any) -> list[Tensor]:
+        """Return the message ``tag`` from the pipeline rank ``sender``, on this worker's device."""
+        return [t.to(self.staged.device) for t in self.into[sender].take(tag)]
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
@@ -159,7 +156,8 @@ class PipelineExecutor:
                 before = self.program.placement[stage - 1]
                 if before != self.place:
                     self.into[before].expect(1)
-                tensors = kept.pop(stage) if before == self.place else self.into[before].take(("evaluate", stage))
+                    self.into[before].post(("evaluate", stage))
+                tensors = kept.pop(stage) if before == self.place else self.take(before, ("evaluate", stage))
                 given = rebuild_output(self.made_of[items.start - 1], tensors)
             made = self.staged.run(code, items.start, items.stop, given)
             if stage == self.last:
@@ -190,12 +188,12 @@ class PipelineStep:
         precision: Callable[[], AbstractContextManager[Any]],
     ) -> None:
         self.work, self.batches, self.shares, self.seed, self.precision = work, batches, shares, seed, precision
-        self.losses = [0.0] * len(batches)
+        self.losses: list[Tensor | float] = [0.0] * len(batches)
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
         self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch; used only with time chunks
         self.later: dict[tuple[int, int], Callable[[], None]] = {}
-        self.kept: dict[Input, Sequence[Tensor]] = {}  # inputs for another stage on this worker
+        self.kept: dict[Input, Sequence[Tensor]] = {}  # results that are yet to be sent, or used by this worker
 
     def do(self, action: Action) -> None:
         needs = self.work.program.needs(action)
@@ -218,20 +216,22 @@ class PipelineStep:
                 made = full_backward(outputs, grads, ran.given)
             else:
                 made, self.later[key] = input_gradient(outputs, grads, ran.given, self.work.weights[action.stage])
-        gives = self.work.program.produces(action)
-        if gives is not None:
-            channel = self.work.program.sends(action)
-            if channel is None:
-                self.kept[gives] = made
-            else:
-                self.work.out[channel[1]].send(tuple(gives), made)
+        if (gives := self.work.program.produces(action)) is not None:
+            self.kept[gives] = made
+
+    def transfer(self, transfer: Transfer) -> None:
+        message, sender, receiver = transfer
+        if sender == self.work.place:
+            self.work.out[receiver].send(tuple(message), self.kept.pop(message))
+        else:
+            self.work.into[sender].post(tuple(message))
 
     def _take(self, needs: Input) -> Sequence[Tensor]:
         if needs in self.kept:
             return self.kept.pop(needs)
         stages = self.work.program.placement
         maker = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
-        return self.work.into[maker].take(tuple(needs))
+        return self.work.take(maker, tuple(needs))
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
         work, items = self.work, self.work.stages[stage]
@@ -272,7 +272,7 @@ class PipelineStep:
 
     def _note_loss(self, made: Any, microbatch: int) -> None:
         check_loss(made, self.work.task)
-        self.losses[microbatch] = made.item()
+        self.losses[microbatch] = made.detach()
 
     def _wave(self, stage: int, microbatch: int) -> Wave:
         work, key = self.work, (stage, microbatch)

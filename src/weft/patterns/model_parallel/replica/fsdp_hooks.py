@@ -1,4 +1,4 @@
-"""Extensions to ``fully_shard``: a scratch buffer shared by all blocks, and a log of gathered blocks."""
+"""Extensions to ``fully_shard``: a log of gathered blocks and, on CPUs, a scratch buffer shared by all blocks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
+from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
+from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
 from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
 
 from weft.errors import Mismatch
@@ -77,19 +78,20 @@ class GatherLog:
 
 
 def install_hooks(model: nn.Module, log: GatherLog) -> None:
-    """Make all sharded blocks of ``model`` communicate through one scratch buffer and report to ``log``."""
-    scratch = ScratchBuffer()
+    """Make all sharded blocks of ``model`` report to ``log``. On GPUs, FSDP keeps its own buffers and streams."""
+    scratch = ScratchBuffer() if all(p.is_cpu for p in model.parameters()) else None
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
             log.watch(module)
-            module.set_custom_all_gather(GatherThroughScratch(scratch, log, k))
-            module.set_custom_reduce_scatter(ScatterThroughScratch(scratch))
+            module.set_custom_all_gather(LoggedGather(scratch, log, k))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
-            # Collectives are synchronous, so prefetching would hide no latency and would hold one more block. Telling a
-            # block to prefetch itself disables prefetching.
-            module.set_modules_to_backward_prefetch([module])
+            if scratch is not None:
+                module.set_custom_reduce_scatter(ScatterThroughScratch(scratch))
+                # Collectives are synchronous, so prefetching would hide no latency and would hold one more block.
+                # Telling a block to prefetch itself disables prefetching.
+                module.set_modules_to_backward_prefetch([module])
 
 
 class ScratchBuffer:
@@ -109,16 +111,16 @@ class ScratchBuffer:
         return self._memory[:nbytes].view(dtype).view(*size)
 
 
-class GatherThroughScratch(AllGather):
-    def __init__(self, scratch: ScratchBuffer, log: GatherLog, block: int) -> None:
+class LoggedGather(DefaultAllGather):
+    def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int) -> None:
         self.scratch, self.log, self.block = scratch, log, block
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        return self.scratch.take(size, dtype)
+        return self.scratch.take(size, dtype) if self.scratch else super().allocate(size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         self.log.note(self.block)
-        return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
+        return super().__call__(output_tensor, input_tensor, group, async_op)
 
 
 class ScatterThroughScratch(ReduceScatter):

@@ -53,19 +53,19 @@ class FullState:
         return {n: gathered.get(n, value) for n, value in model.state_dict().items()}  # extra state comes from rank 0
 
     def _gather(self, tensors: Mapping[str, tuple[Tensor, int]]) -> dict[str, Any]:
-        """Gather the full tensors onto rank 0, one at a time. Other ranks return an empty dict.
+        """Gather the full tensors into rank 0's host memory, one at a time. Other ranks return an empty dict.
 
         ``tensors`` maps each name to a tensor and the pipeline rank that holds its values. On the other pipeline ranks,
         the tensor only needs the right shape and dtype.
         """
-        result = {}
+        result, device = {}, self.position.device
         for name, (value, holder) in tensors.items():
             is_here = holder == self.position.pipeline_rank
-            tensor = full_tensor(value) if is_here else torch.empty(value.shape, dtype=value.dtype)
-            if self.row.world > 1:
-                self.row.broadcast([tensor], holder)
+            tensor = full_tensor(value) if is_here else torch.empty(value.shape, dtype=value.dtype, device=device)
+            if self.row.world > 1:  # all ranks must use the GPU, even for state that the optimizer keeps on the CPU
+                self.row.broadcast([tensor := tensor.to(device)], holder)
             if self.position.link.rank == 0:
-                result[name] = tensor
+                result[name] = tensor.cpu()
         return result
 
     def of_optimizer(self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:

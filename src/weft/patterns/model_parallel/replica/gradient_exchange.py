@@ -116,7 +116,7 @@ class SplitMean(GradientAllReduce):
             holder = position.holders(name)[0]
             if name not in known[holder]:
                 continue
-            tensor = torch.empty(facts[name].shape, dtype=getattr(torch, facts[name].dtype))
+            tensor = torch.empty(facts[name].shape, dtype=getattr(torch, facts[name].dtype), device=position.device)
             if holder == position.pipeline_rank:
                 part = own[name]
                 tensor = full_tensor(part if isinstance(part, DTensor) else placed_like(part, replica.params[name]))

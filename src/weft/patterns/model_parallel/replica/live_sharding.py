@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
@@ -58,13 +58,12 @@ class WeightedGatherLog(GatherLog):
         reduce(*unused)
 
 
-def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
-    """Shard ``modules`` in place over the default process group, and return a map from old to new parameters."""
-    mesh = init_device_mesh("cpu", (world,))
+def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
+    """Shard ``modules`` in place over ``mesh``, and return a map from old to new parameters."""
     successors = WeakIdKeyDictionary()
     for model in modules:
         before = dict(model.named_parameters())
-        check(model)
+        check(model, mesh.device_type)
         for p in before.values():
             p.data = p.data.contiguous()
         names = {module: name for name, module in model.named_modules()}
@@ -90,9 +89,13 @@ def forget_forward(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()
+            # FSDP prefetches by the order of forward passes, which must stay the same on all workers.
+            for group in module._get_fsdp_state()._fsdp_param_groups:
+                group._post_forward_indices.clear()
+                getattr(group.comm_ctx, "post_forward_order", []).clear()
 
 
-def check(model: nn.Module) -> None:
+def check(model: nn.Module, device: str) -> None:
     cure = "or use --pattern allreduce"
     if any(isinstance(m, torch.jit.ScriptModule) or hasattr(m, "_orig_mod") for m in model.modules()):
         raise Incompatible(
@@ -108,10 +111,10 @@ def check(model: nn.Module) -> None:
             f"`sharded` does not support sparse gradients. Set sparse=False on the model's embedding layers, {cure}."
         )
     for name, p in model.named_parameters():
-        if p.device.type != "cpu":
+        if p.device.type != device:
             raise Incompatible(
-                f"`sharded` supports only CPUs, but parameter {name!r} is on {p.device}. Keep the model on the CPU, "
-                f"{cure}."
+                f"`sharded` needs all parameters on one device, but {name!r} is on {p.device} and others are on "
+                f"{device}. Call model.to(run.device) before run.prepare."
             )
         if not p.dim():
             raise Incompatible(

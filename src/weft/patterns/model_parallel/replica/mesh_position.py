@@ -19,8 +19,8 @@ class MeshPosition:
         self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
         self.place = layout.place(ctx.rank)  # by axis
         self.pipeline_rank = self.place[PIPELINE]
-        self.link, self.groups = ctx.link, ctx.groups
-        self._uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
+        self.link, self.groups, self.device = ctx.link, ctx.groups, ctx.device
+        self.uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
 
     @property
     def reports(self) -> bool:
@@ -39,4 +39,4 @@ class MeshPosition:
 
     def holders(self, name: str) -> list[int]:
         """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""
-        return [0] if self.chosen is None else sorted(self.chosen.workers_of(self._uses[name]))
+        return [0] if self.chosen is None else sorted(self.chosen.workers_of(self.uses[name]))

@@ -2,7 +2,8 @@
 
 Sharding applies ``fully_shard`` to each block (FSDP2; Rajbhandari et al. 2020, stage 3; Zhao et al. 2023, arXiv
 2304.11277). Both steps produce DTensors. If the model was built on the meta device, each block is initialized just
-before it is split, so no worker ever holds the full model.
+before it is split, so no worker ever holds the full model. The model is always built on the CPU, and moves to a GPU
+one block at a time.
 """
 
 from __future__ import annotations
@@ -11,15 +12,21 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 
+import torch
 from torch import nn
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
+from weft.comm.link import Link
+from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
+from weft.errors import Mismatch
 from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
+from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
+from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
@@ -29,14 +36,27 @@ from weft.task import Task
 
 @contextmanager
 def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
-    """Yield a ``DeviceMesh`` over the axes with more than one worker, backed by Weft's links."""
+    """Yield a ``DeviceMesh`` over the axes with more than one worker, backed by NCCL or by Weft's links."""
     layout = position.layout
     axes = [axis for axis in AXES if getattr(layout, axis) > 1]
     groups = {
         next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in axes
     }
-    with process_groups(position.link, groups):
-        yield init_device_mesh("cpu", tuple(getattr(layout, a) for a in axes), mesh_dim_names=tuple(axes))
+    world, sharded = position.link, position.link_on(SHARDED)
+
+    def admit(link: Link, nbytes: int) -> bool:
+        """Compare FSDP's collectives on the host first, because NCCL hangs or corrupts memory if their sizes differ.
+
+        Only the workers on this axis have different examples, which can make them run different blocks.
+        """
+        if link is sharded:
+            link.all_reduce([sizes := torch.tensor([nbytes, -nbytes], device="cpu")], "max")
+            if sizes.sum():
+                raise Mismatch(f"The workers passed between {-sizes[1]} and {sizes[0]} bytes to one collective.")
+        return True
+
+    with nccl_groups(world, groups, admit) if world.transport == "nccl" else process_groups(world, groups):
+        yield make_mesh(world, position.device, {axis: getattr(layout, axis) for axis in axes})
 
 
 class ModelPartitioner:
@@ -57,7 +77,7 @@ class ModelPartitioner:
         resumes: bool,
     ) -> None:
         self.position, self.mesh, self.deferred = position, mesh, deferred
-        self.first_names, self.resumes = first_names, resumes
+        self.first_names, self.broadcasts = first_names, not resumes
 
     def partition(
         self, task: Task, model: nn.Module, tensor: TensorFacts | None, reshard: bool, log: GatherLog
@@ -68,10 +88,15 @@ class ModelPartitioner:
             tensor: The tensor-parallel plan, or None without tensor parallelism.
             reshard: Whether to free a block's parameters between its forward and backward passes.
         """
+        if self.position.chosen is not None:
+            self._keep_stages(model, self.position.chosen)
         if tensor is not None:
             parallelize_model(model, tensor, self.mesh[TENSOR], self._initialise)
         if self.position.layout.sharded == 1:
             self._complete(model, model, tensor)
+            for module in model.modules():
+                if isinstance(module, nn.RNNBase) and not any(isinstance(p, DTensor) for p in module.parameters()):
+                    module.flatten_parameters()  # as Module.to does, for cuDNN
             return
         for block in find_blocks(task, model).values():
             self._complete(model, block, tensor)
@@ -82,12 +107,24 @@ class ModelPartitioner:
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
 
+    def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
+        """Give all workers the same values, and drop other workers' parameters before any of them stays on a GPU."""
+        position = self.position
+        for _, tensor in all_tensors(model) if self.broadcasts else ():
+            position.link.broadcast([staged := tensor.detach().to(position.device)])
+            tensor.data = staged.to(tensor.device)
+        self.broadcasts = False
+        drop_unused_parameters(model, position.uses, chosen, position.pipeline_rank)
+
     def _initialise(self, module: nn.Module) -> None:
-        """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers."""
+        """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers' devices."""
         undistributed = [t for _, t in all_tensors(module) if not isinstance(t, DTensor)]
         if self.deferred is not None:
             self.deferred.materialize(undistributed)
-        if not self.resumes:
+        for tensor in undistributed:
+            if not tensor.is_meta:
+                tensor.data = tensor.data.to(self.position.device)  # in place, so that tied tensors stay tied
+        if self.broadcasts:
             self.position.link.broadcast([t.detach() for t in undistributed])
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:

@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor.experimental import implicit_replication
 
 from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, distributed_like, local, num_copies
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
-from weft.patterns.update import norm
 from weft.task import Task
 
 
-def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
+def make_optimizer(task: Task, model: nn.Module, device: torch.device) -> torch.optim.Optimizer:
     """Create the task's optimizer for the parameters that this worker holds.
 
     The task may group parameters by name, order or shape, so it receives all of the model's parameters, with
     placeholders for those that other pipeline workers hold. This gives every worker the same parameter groups. The
-    placeholders are then removed from the optimizer.
+    placeholders use no memory, and are then removed from the optimizer.
     """
     stand_ins = {
-        id(p): nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape), p.requires_grad)  # uses no memory
+        id(p): nn.Parameter(torch.zeros((), dtype=p.dtype, device=device).expand(p.shape), p.requires_grad)
         for p in model.parameters()
         if p.is_meta
     }
@@ -71,12 +71,17 @@ class OptimizerShards:
         for p in self.params.values() if self.are_plain else ():
             p.grad = None
 
-    def reading(self) -> AbstractContextManager[Any]:
-        """Return a context manager for the optimizer step, in which ``item()`` on a DTensor reads the full tensor.
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Provide the context for the optimizer step, in which ``item()`` on a DTensor reads the full tensor.
 
-        The context manager does nothing if the optimizer works on plain tensors.
+        It also lets ``foreach`` kernels, the default on GPUs, mix DTensors with the parameters that are not split.
         """
-        return nullcontext() if self.are_plain else ReadFullValues()
+        if self.are_plain:
+            yield
+            return
+        with ReadFullValues(), implicit_replication():
+            yield
 
 
 def local_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: Tensor) -> Any:
@@ -98,9 +103,11 @@ def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> fl
     All workers must call this function.
     """
     workers_of_stage = position.layout.world // position.layout.pipeline
+    parts = [local(t) for t in gradients.values()]
+    norms = torch.stack([n.double() for n in torch._foreach_norm(parts)]).tolist() if parts else []
     squares = sum(
-        norm([local(t)]) ** 2 / num_copies(t, workers_of_stage) / len(position.holders(name))
-        for name, t in gradients.items()
+        norm**2 / num_copies(t, workers_of_stage) / len(position.holders(name))
+        for norm, (name, t) in zip(norms, gradients.items(), strict=True)
     )
     total = torch.tensor([squares], dtype=torch.float64)
     position.link.all_reduce([total])

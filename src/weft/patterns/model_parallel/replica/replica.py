@@ -20,7 +20,7 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.forecast.plan_notes import why_not_deferred
-from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, drop_unused_parameters
+from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
@@ -80,33 +80,26 @@ class SplitReplica(Replica):
         if self.link.world == 1:
             return super()._make_model()
         ctx, position = self.ctx, self.mesh_position
-        if why_not_deferred(self.split):
-            model, deferred = super()._make_model(), None
-        else:
-            with DeferredInit() as deferred:
-                model = place_model(self.task.model(), None, ctx.facts.casting)
-            self.first_names = first_names(model)
+        with nullcontext() if why_not_deferred(self.split) else DeferredInit() as deferred:
+            model = place_model(self.task.model(), None, ctx.facts.casting)
+        self.first_names = first_names(model)
         mesh = self.at_end.enter_context(device_mesh(position))
         partitioner = ModelPartitioner(position, mesh, deferred, self.first_names, ctx.resume is not None)
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
         with keeping_attributes(model):
             partitioner.partition(self.task, model, tensor, self.split.reshard_after_forward, self.gather_log)
         if position.chosen is not None:
-            self._keep_stages(model, position.chosen)
+            self._make_pipeline(model, position.chosen)
         return model
 
-    def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
-        """Drop the parameters of other workers' stages, and create the pipeline executor."""
+    def _make_pipeline(self, model: nn.Module, chosen: ChosenPipeline) -> None:
         ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.pipeline_rank
         assert facts is not None
-        drop_unused_parameters(model, facts.uses, chosen, place)
         self.pieces = facts.microbatches
         self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
         row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
         running = {b.name for b in ctx.facts.running}
-        self.pipeline = PipelineExecutor(
-            self.task, model, chosen, place, facts, ctx.groups, row, running, ctx.config.deadline_s
-        )
+        self.pipeline = PipelineExecutor(ctx, model, chosen, place, row, running)
         self.pipeline.before_forward = self._check_frozen
         self.at_end.callback(self.pipeline.close)
         self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
@@ -115,7 +108,7 @@ class SplitReplica(Replica):
         """Do nothing, because partitioning already gave all workers the same values."""
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
-        return make_optimizer(self.task, self.model)
+        return make_optimizer(self.task, self.model, self.ctx.device)
 
     def apply(self, update: Update) -> None:
         with self.stepped_parts.reading():
@@ -240,7 +233,7 @@ class SplitReplica(Replica):
         """All-reduce the gradients of parameters that are shared by stages on different workers."""
         for name, p in self.model.named_parameters():
             if p.requires_grad and len(self.mesh_position.holders(name)) > 1:
-                grad = local(p.grad) if p.grad is not None else torch.zeros(local(p).shape, dtype=p.dtype)
+                grad = torch.zeros_like(local(p), device=self.ctx.device) if p.grad is None else local(p.grad)
                 self.mesh_position.link_on(PIPELINE).all_reduce([grad])
                 if not p.is_meta and p.grad is None:
                     p.grad = placed_like(grad, p)

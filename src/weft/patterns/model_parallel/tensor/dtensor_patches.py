@@ -101,13 +101,26 @@ for _op in (
     HANDLERS[_op] = _sample_full
 
 
+def _fused_dropout(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run ``native_dropout``, which implements dropout on GPUs, with the mask that a single process would sample."""
+    given, p, train = args
+    mesh = given.device_mesh
+    _, mask = op(torch.empty_strided(given.shape, given.stride(), dtype=given.dtype, device=given.device), p, train)
+    placements = [Replicate() if at.is_partial() else at for at in given.placements]
+    mask = DTensor.from_local(mask, mesh, [Replicate()] * mesh.ndim, run_check=False).redistribute(mesh, placements)
+    return given * mask * (1 / (1 - p) if train is not False and p < 1 else 1.0), mask
+
+
+HANDLERS[aten.native_dropout.default] = _fused_dropout
+
+
 def _reject_random(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     raise RuntimeError(
         f"{op} samples random numbers, and PyTorch would sample each shard independently, unlike a single process"
     )
 
 
-for _op in (aten.native_dropout.default, aten.rrelu_with_noise.default, aten.rrelu_with_noise_.default):
+for _op in (aten.rrelu_with_noise.default, aten.rrelu_with_noise_.default):
     HANDLERS[_op] = _reject_random
 
 

@@ -16,6 +16,12 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Inp
 Channel = tuple[int, int]  # (from rank, to rank)
 
 
+class Transfer(NamedTuple):
+    message: Input
+    sender: int
+    receiver: int
+
+
 class Arrivals(NamedTuple):
     """How many messages the receiver of a channel must be able to buffer.
 
@@ -57,6 +63,29 @@ def channel_order(program: Program) -> dict[Channel, list[Action]]:
             if channel is not None:
                 order.setdefault(channel, []).append(action)
     return order
+
+
+def issue_order(program: Program, rank: int) -> list[Action | Transfer]:
+    """Return the actions of ``rank``, interleaved with the transfers that it sends or receives.
+
+    The lists of all ranks are parts of one global order, so they cannot deadlock even if every send blocks until it is
+    received, as it may on NCCL. That order is by time, assuming that a full backward pass takes twice as long as any
+    other action, so a receiver rarely waits for a message before it needs it.
+    """
+    free = [0] * program.ranks
+    ready: dict[Input | None, int] = {}
+    timed: list[tuple[tuple[int, int, int], Action | Transfer]] = []
+    for action in _Run(program).advance():
+        at, given, channel = program.placement[action.stage], program.produces(action), program.sends(action)
+        start = max(free[at], ready.get(program.needs(action), 0))
+        free[at] = start + (2 if action.kind == "B" else 1)
+        if at == rank:
+            timed.append(((start, 1, at), action))
+        if given is not None:
+            ready[given] = free[at]
+            if channel is not None and rank in channel:
+                timed.append(((free[at], 0, at), Transfer(given, *channel)))
+    return [what for _, what in sorted(timed, key=lambda each: each[0])]
 
 
 def arrivals(program: Program) -> dict[Channel, Arrivals]:
