@@ -33,7 +33,7 @@ pytestmark = pytest.mark.multiprocess
 class Plain:
     """In the place of a run, for the same script without Weft."""
 
-    is_main, rank = True, 0
+    is_main, rank, device = True, 0, torch.device("cpu")
     any = bool
     no_sync = contextlib.nullcontext
 
@@ -90,12 +90,12 @@ def make_loader(kind: str, dataset: Any) -> DataLoader[Any]:
 
 def train(attach: Any, kind: str) -> dict[str, Tensor]:
     run = attach()
-    model, dataset = Net(kind), examples()
+    model, dataset = Net(kind).to(run.device), examples()
     model.layers[0].requires_grad_(kind != "thawed")
     make = partial(torch.optim.SGD, momentum=0.5) if kind in ("sparse", "sum", "sgd") else torch.optim.AdamW
     optimizer = make(model.parameters(), lr=0.02)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    scaler = torch.amp.GradScaler("cpu", enabled=kind == "overflow")
+    scaler = torch.amp.GradScaler(run.device.type, enabled=kind == "overflow")
     reduction = "sum" if kind == "sum" else "mean"
     model, optimizer, loader = run.prepare(model, optimizer, make_loader(kind, dataset), reduction=reduction)
     told = []
@@ -103,7 +103,7 @@ def train(attach: Any, kind: str) -> dict[str, Tensor]:
         for number, (x, y) in enumerate(list(loader) if kind == "fetched ahead" else loader):
             if number == 5:
                 break
-            is_odd = bool((x == dataset[7][0]).all(1).any())  # on one worker
+            is_odd = bool((x.cpu() == dataset[7][0]).all(1).any())  # on one worker
             if kind == "tokens":
                 y = y.where((y == 0) | (len(y) == 1), -100)
                 run.weigh((y != -100).sum())
@@ -243,7 +243,8 @@ def one_after_the_other(attach: Any) -> Any:
 
 def own_checkpoints(attach: Any) -> Any:
     """Goes back to the state after its first epoch."""
-    run, model = attach(), Net()
+    run = attach()
+    model = Net().to(run.device)
     model, optimizer, loader = run.prepare(model, torch.optim.Adagrad(model.parameters()), make_loader("", examples()))
     for epoch in range(3):
         for x, y in loader:
@@ -253,6 +254,20 @@ def own_checkpoints(attach: Any) -> Any:
         if epoch == 1:
             for each, state in zip((model, optimizer), torch.load("own.pt")):
                 each.load_state_dict(state)
+    return model.state_dict()
+
+
+def skips_with_only_blocks(attach: Any) -> Any:
+    """On GPUs, the forward pass of a skipped step must not change what FSDP prefetches in the next one."""
+    run, dataset = attach(), examples()
+    model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 3)).to(run.device)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(dataset, 10))
+    for x, y in loader:
+        loss = F.cross_entropy(model(x), y)
+        if not (x.cpu() == dataset[7][0]).all(1).any():
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
     return model.state_dict()
 
 

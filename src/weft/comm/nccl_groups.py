@@ -60,7 +60,7 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
 
     Nested blocks with the same link reuse the group. ``groups`` holds the links of subgroups, keyed by global ranks.
     """
-    if _OWNER == [world]:
+    if [world] == _OWNER:
         yield
         return
     check_no_default_group()
@@ -105,7 +105,9 @@ def _observing(links: Mapping[tuple[int, ...], Link], admit: Admit) -> Iterator[
     with ExitStack() as stack:
         for name in FUNCTIONAL:
             library = stack.enter_context(torch.library._scoped_library(name.partition("::")[0], "IMPL"))
-            library.impl(name, partial(functional, name, torch.library.get_kernel(name, "CUDA")), "CUDA", with_keyset=True)
+            library.impl(
+                name, partial(functional, name, torch.library.get_kernel(name, "CUDA")), "CUDA", with_keyset=True
+            )
         for name, sent in (("all_gather_single", ALL_GATHER), ("reduce_scatter_single", SCATTER)):  # FSDP's
             stack.enter_context(patch.object(dist, name, partial(in_place, getattr(dist, name), sent)))
         yield

@@ -85,7 +85,12 @@ def time_candidates(seat: ProcessHandle) -> None:
         links = at_end.enter_context(
             open_links(seat, config, dict.fromkeys(at for own in names for at in own.values()))
         )
-        left, runs, took = memory_left(), list[Iterator[SafePoint]](), list[list[float]]()
+        device = worker_device(order.facts, rank)
+
+        def room() -> int:
+            return memory_left() if device.type == "cpu" else torch.accelerator.get_memory_info(device)[0]
+
+        left, runs, took = room(), list[Iterator[SafePoint]](), list[list[float]]()
 
         def say(what: dict[str, Any]) -> None:
             if rank == 0:
@@ -100,8 +105,8 @@ def time_candidates(seat: ProcessHandle) -> None:
             runs.append(at_end.enter_context(first_steps(seat, own_links, config, facts, order.total_steps)))
             took.append([])
             next(runs[-1])  # a warm-up step
-            each = (left - memory_left()) / len(runs)
-            if not all(all_gather_object(links[WORLD], in_time() and memory_left() > MEMORY_HEADROOM * each)):
+            each = (left - room()) / len(runs)
+            if not all(all_gather_object(links[WORLD], in_time() and room() > MEMORY_HEADROOM * each)):
                 break
         going = list(range(len(runs)))
         while going:

@@ -120,9 +120,7 @@ class ShardedTraining(Synchronous):
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = RunningBuffers(self.replica, self.link)
         mesh = make_mesh(self.link, self.device, {"sharded": self.link.world})
-        self.successors = shard(
-            self.modules, mesh, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
-        )
+        self.successors = shard(self.modules, mesh, cast(Sharded, self.replica.ctx.pattern).reshard, self.log)
         #: The state_dict methods that one worker may call alone. The others help gather at their next lockstep check.
         self.state_dicts: list[Callable[[], Any]] = []
         self._helps = False

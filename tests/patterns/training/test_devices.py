@@ -63,7 +63,7 @@ def test_gpus_are_used_where_each_worker_has_one(
     assert (found.device.type, found.why) == (device, why)
 
 
-@pytest.mark.parametrize("name", ["ps", "sharded", "pipeline", "tensor", "mesh"])
+@pytest.mark.parametrize("name", ["ps"])
 def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -> None:
     show(8)
     assert choose_device(config_of(), PATTERNS[name](), 2) == (torch.device("cpu"), f"auto: {name} runs only on CPUs")

@@ -13,7 +13,13 @@ from tests.support.few_examples import few_examples
 from tests.support.schedules import programs
 
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.pipeline.schedule.channels import arrivals, channel_order, validate
+from weft.patterns.model_parallel.pipeline.schedule.channels import (
+    Transfer,
+    arrivals,
+    channel_order,
+    issue_order,
+    validate,
+)
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Program, program
 
 
@@ -115,6 +121,25 @@ def test_messages_come_in_the_order_of_need_but_for_a_v() -> None:
     for name in ("zbv", "dualpipe-v"):
         overtaken = {c: a.overtaken for c, a in arrivals(program(name, 4, 16)).items()}
         assert set(overtaken.values()) == {0, 1}, overtaken
+
+
+@settings(max_examples=40)
+@given(programs())
+def test_the_issue_order_finishes_even_if_every_send_waits_for_its_receiver(lists: Program) -> None:
+    orders = [issue_order(lists, rank) for rank in range(lists.ranks)]
+    assert [tuple(each for each in order if isinstance(each, Action)) for order in orders] == list(lists.actions)
+    held: list[set[object]] = [{None} for _ in orders]
+    while any(orders):
+        before = sum(map(len, orders))
+        for rank, order in enumerate(orders):
+            if order and isinstance(order[0], Action):
+                assert lists.needs(order[0]) in held[rank]
+                held[rank].add(lists.produces(order.pop(0)))
+            elif order and isinstance(sent := order[0], Transfer) and sent.sender == rank:
+                if orders[sent.receiver][0] == sent:
+                    held[rank].remove(order.pop(0).message)
+                    held[sent.receiver].add(orders[sent.receiver].pop(0).message)
+        assert sum(map(len, orders)) < before, "deadlock"
 
 
 def test_messages_in_numbers() -> None:

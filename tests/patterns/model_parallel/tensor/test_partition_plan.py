@@ -91,6 +91,7 @@ def test_random_numbers_are_a_part_of_what_one_process_draws(mesh: DeviceMesh) -
 
 DRAWN = {
     "rand_like": torch.rand_like,
+    "native_dropout": lambda t: torch.native_dropout(t, 0.5, True)[0],
     "randn_like": torch.randn_like,
     "randint_like": lambda t: torch.randint_like(t, 100),
     "exponential_": lambda t: torch.empty_like(t).exponential_(),

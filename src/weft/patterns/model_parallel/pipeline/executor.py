@@ -56,7 +56,12 @@ class PipelineExecutor:
 
     def __init__(
         self,
-        ctx: Context, model: nn.Module, chosen: ChosenPipeline, place: int, row: Sequence[int], running: Collection[str]
+        ctx: Context,
+        model: nn.Module,
+        chosen: ChosenPipeline,
+        place: int,
+        row: Sequence[int],
+        running: Collection[str],
     ) -> None:
         task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.config.deadline_s
         assert facts is not None

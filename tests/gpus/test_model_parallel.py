@@ -1,0 +1,236 @@
+"""The model-parallel patterns on GPUs: results, checkpoints, traffic, memory and failures."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+import torch
+from tests.laws.test_reference import CASES
+from tests.laws.test_resume import Split
+from tests.laws.test_split import ByNorm
+from tests.support.pipeline import MaskedBlocks
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.split import Broad, Dropped, ShortSequences, Wide, train
+from tests.support.state_equality import assert_same
+from torch import nn
+
+import weft
+from weft import Mesh, Pipeline, Sharded, Tensor
+from weft.config import RunFolder
+from weft.errors import MemberFailed
+from weft.events import read_events
+from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.base import SplitPattern
+from weft.testing import freeze
+
+pytestmark = pytest.mark.multiprocess
+EQUAL = 1e-9
+JOB = {"dtype": "float64", "batch": 23, "steps": 6, "seed": 3, "cluster": "local"}
+
+
+def row(name, tier, task, pattern, workers, *values):
+    marks = [getattr(pytest.mark, tier), pytest.mark.gpus(workers)]
+    return pytest.param(task, pattern, workers, *values, id=name, marks=marks)
+
+
+def reference(task):
+    return train_plainly(task, steps=JOB["steps"], batch=JOB["batch"], run_seed=JOB["seed"])
+
+
+def plan_of(run_dir):
+    return json.loads((run_dir / "plan.json").read_text())
+
+
+def device_of(run_dir):
+    return plan_of(run_dir)["members"][0]["device"]
+
+
+def rewind(run_dir, checkpoints=1):
+    """Delete the last checkpoints of a finished run, so that it can be resumed."""
+    for path in sorted(RunFolder(run_dir).checkpoints.iterdir())[-checkpoints:]:
+        shutil.rmtree(path)
+    (run_dir / "result.json").unlink()
+
+
+class OwnAdamW(torch.optim.AdamW):
+    """Not known to be elementwise, so its foreach kernels get both DTensors and plain tensors."""
+
+
+class WithOwnAdamW(Wide):
+    def optimizer(self, params):
+        return OwnAdamW(params, lr=0.01)
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "workers"),
+    [
+        row("sharded", "full", Split("adamw"), Sharded(), 2),
+        row("tensor", "full", WithOwnAdamW(), Tensor(), 2),
+        row("pipeline", "full", MaskedBlocks("adamw"), Pipeline(schedule="zbv", microbatches=5), 2),
+        row("tensor x pipeline", "soak", Split("adamw"), Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4),
+        row("sharded x tensor", "soak", ByNorm(), Mesh(sharded=2, tensor=2), 4),
+    ],
+)
+def test_equals_one_process_and_resumes_exactly(tmp_path, task, pattern, workers):
+    first = weft.run(task, pattern, workers=workers, run_dir=tmp_path / "run", device="cuda", save_every=3, **JOB)
+    expected = {name: t.clone() for name, t in final_parameters(first.run_dir).items()}
+    assert distance(expected, reference(task)) <= EQUAL
+
+    rewind(first.run_dir)
+    second = weft.resume(first.run_dir, task=task)
+    assert [e.values["step"] for e in read_events(first.run_dir / "events.jsonl") if e.kind == "resumed"] == [3]
+    assert_same(final_parameters(first.run_dir), expected)
+    assert second.metrics == first.metrics
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("everything_is_large")
+@pytest.mark.parametrize(
+    ("make", "pattern", "settings", "tolerance"),
+    [
+        pytest.param(*case.values, id=case.id, marks=pytest.mark.gpus(case.values[2]["workers"]))
+        for case in CASES
+        if isinstance(case.values[1], SplitPattern)
+    ],
+)
+def test_the_cpu_cases_equal_one_process(tmp_path, make, pattern, settings, tolerance):
+    settings = settings | {"device": "cuda", "link": "gloo" if settings.get("link") == "gloo" else "auto"}
+    result = weft.run(make(), pattern, run_dir=tmp_path / "run", **settings)
+    sizes = {"steps": settings["steps"], "batch": settings["batch"], "dtype": getattr(torch, settings["dtype"])}
+    expected = train_plainly(make(), run_seed=settings["seed"], clip=pattern.clip_norm, **sizes)
+    assert distance(final_parameters(result.run_dir), expected) <= tolerance
+
+
+@pytest.mark.gpus(2)
+def test_a_checkpoint_moves_to_the_cpu_and_back(tmp_path):
+    task, run_dir = Split("adamw"), tmp_path / "run"
+    weft.run(task, Sharded(), workers=2, run_dir=run_dir, save_every=2, **JOB)
+    devices = [device_of(run_dir)]
+    for checkpoints, pattern, link in ((2, Sharded(), "shm"), (1, Tensor(), "nccl")):  # the link decides the device
+        rewind(run_dir, checkpoints)
+        weft.resume(run_dir, task=task, pattern=pattern, link=link)
+        devices.append(device_of(run_dir))
+    assert devices == ["cuda", "cpu", "cuda"]
+    assert distance(final_parameters(run_dir), reference(task)) <= EQUAL
+
+
+class Large(Regression):
+    """17 MB of parameters in float64."""
+
+    def model(self):
+        pairs = (
+            nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 256), nn.LayerNorm(256)) for _ in range(16)
+        )
+        return nn.Sequential(nn.Linear(6, 256), *pairs, nn.Linear(256, 1))
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "workers"),
+    [
+        row("sharded", "soak", Large(), Sharded(), 4),
+        row("tensor x pipeline", "soak", Large(), Mesh(tensor=2, pipeline=2, schedule="1f1b", microbatches=2), 4),
+    ],
+)
+def test_the_model_need_not_fit_on_one_gpu(tmp_path, monkeypatch, task, pattern, workers):
+    if "SIMULATED_GPUS" not in os.environ:
+        pytest.skip("Only a simulated GPU can be made small.")
+    monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * sum(p.numel() for p in task.model().parameters()) - 1))
+    weft.run(task, pattern, workers=workers, run_dir=tmp_path / "run", device="cuda", save_every=3, **JOB)
+    rewind(tmp_path / "run")
+    weft.resume(tmp_path / "run", task=task)
+    assert distance(final_parameters(tmp_path / "run"), reference(task)) <= EQUAL
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "workers", "groups"),
+    [
+        row("sharded x tensor", "soak", Broad(), Mesh(sharded=2, tensor=2), 4, ["sharded", "tensor"]),
+        row("data x pipeline", "soak", Broad(), Mesh(data=2, pipeline=2, microbatches=2), 4, ["data", "pipeline"]),
+    ],
+)
+def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers, groups):
+    job = JOB | {"batch": 96, "steps": 2}
+    weft.run(task, pattern, workers=workers, run_dir=tmp_path / "run", device="cuda", save_every=0, **job)
+    ticks = [e.values["sent"] for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "ticks"]
+    for group in groups:
+        sent = sum(
+            n for tick in ticks for name, n in tick.items() if name == group or (group == "pipeline" and ">" in name)
+        )
+        planned = fmean(link["bytes_per_step"] for link in plan_of(tmp_path / "run")["links"] if link["group"] == group)
+        assert sent / job["steps"] / workers == pytest.approx(planned, rel=0.05), group
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "workers"),
+    [
+        row("tensor", "soak", Dropped(), Tensor(), 2),
+        row("sequence", "soak", ShortSequences(dropout=0.4), Tensor(sequence=True), 2),
+    ],
+)
+def test_dropout_is_that_of_one_gpu(tmp_path, task, pattern, workers):
+    on_gpus = partial(train, device="cuda")
+    expected = on_gpus(tmp_path / "one", task, weft.AllReduce(), 1)
+    assert distance(on_gpus(tmp_path / "run", task, pattern, workers), expected) <= EQUAL
+
+
+class Branches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList(nn.Linear(6, width) for width in (4, 8))
+
+    def forward(self, x):
+        is_second = torch.distributed.is_initialized() and torch.distributed.get_rank() == 1
+        return sum(block(x).sum(1, keepdim=True) for block in self.blocks[:: -1 if is_second else 1])
+
+
+class Branching(Regression):
+    def model(self):
+        return Branches()
+
+
+@pytest.mark.parametrize(
+    ("task", "pattern", "workers", "faults", "message"),
+    [
+        row("different blocks", "soak", Branching(), Sharded(), 2, [], "must run the same blocks"),
+        row("frozen shard", "soak", Wide(), Sharded(), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
+        row("frozen stage", "soak", Wide(), Pipeline(schedule="1f1b"), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
+    ],
+)
+def test_a_failure_is_reported_by_weft_and_not_by_nccl(tmp_path, task, pattern, workers, faults, message):
+    with pytest.raises(MemberFailed, match=message) as caught:
+        train(tmp_path / "run", task, pattern, workers, device="cuda", faults=faults, deadline_s=10.0)
+    assert "SIGABRT" not in str(caught.value)
+
+
+SCRIPTS = """
+import sys
+from functools import partial
+from pathlib import Path
+from tests.scripts import test_laws as laws
+
+def on_gpus(script, attach):
+    run = attach()
+    assert isinstance(run, laws.Plain) or run.device.type == "cuda"
+    return {name: t.cpu() for name, t in script(lambda: run).items()}
+
+scripts = {kind: partial(laws.train, kind=kind) for kind in ("tokens", "accumulates", "overflow", "reentrant", *laws.SKIPS)}
+scripts |= {"own checkpoints": laws.own_checkpoints, "only blocks": laws.skips_with_only_blocks}
+laws.check_equal({name: partial(on_gpus, each) for name, each in scripts.items()}, Path(sys.argv[1]), 2, "sharded")
+"""
+
+
+@pytest.mark.gpus(2)
+def test_attached_scripts_equal_themselves_without_weft(tmp_path):
+    root = Path(__file__).parents[2]
+    subprocess.run([sys.executable, "-c", SCRIPTS, tmp_path], cwd=root, check=True, timeout=250)
