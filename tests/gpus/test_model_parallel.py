@@ -80,19 +80,19 @@ class WithOwnAdamW(Wide):
     ],
 )
 def test_equals_one_process_and_resumes_exactly(tmp_path, task, pattern, workers):
-    first = weft.run(task, pattern, workers=workers, run_dir=tmp_path / "run", device="cuda", save_every=3, **JOB)
-    expected = {name: t.clone() for name, t in final_parameters(first.run_dir).items()}
+    run_dir = tmp_path / "run"
+    first = weft.run(task, pattern, workers=workers, run_dir=run_dir, device="cuda", save_every=3, **JOB)
+    expected = {name: t.clone() for name, t in final_parameters(run_dir).items()}
     assert distance(expected, reference(task)) <= EQUAL
 
-    rewind(first.run_dir)
-    second = weft.resume(first.run_dir, task=task)
-    assert [e.values["step"] for e in read_events(first.run_dir / "events.jsonl") if e.kind == "resumed"] == [3]
-    assert_same(final_parameters(first.run_dir), expected)
+    rewind(run_dir)
+    second = weft.resume(run_dir, task=task)
+    assert [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"] == [3]
+    assert_same(final_parameters(run_dir), expected)
     assert second.metrics == first.metrics
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
     ("make", "pattern", "settings", "tolerance"),
     [

@@ -27,15 +27,14 @@ from weft.comm.process_group_backend import check_no_default_group
 #: this returns False.
 Admit = Callable[[Link, int], bool]
 
-#: The bytes that each of n ranks sends in a ring, per byte of its input.
-ALL_GATHER: Callable[[int], float] = lambda n: n - 1
-SCATTER: Callable[[int], float] = lambda n: (n - 1) / n
-#: The operators through which DTensor communicates. The last argument of each is the group.
-FUNCTIONAL = {
-    "_c10d_functional::all_reduce": lambda n: 2 * SCATTER(n),
-    "_c10d_functional::all_gather_into_tensor": ALL_GATHER,
-    "_c10d_functional::reduce_scatter_tensor": SCATTER,
-    "_dtensor::shard_dim_alltoall": SCATTER,
+#: The operators through which DTensor communicates, each with the bytes that one of n ranks sends in a ring per byte of
+#: its input. The last argument of each operator is the group.
+GATHER, SCATTER = "_c10d_functional::all_gather_into_tensor", "_c10d_functional::reduce_scatter_tensor"
+SENT: dict[str, Callable[[int], float]] = {
+    GATHER: lambda n: n - 1,
+    SCATTER: lambda n: (n - 1) / n,
+    "_c10d_functional::all_reduce": lambda n: 2 * (n - 1) / n,
+    "_dtensor::shard_dim_alltoall": lambda n: (n - 1) / n,
 }
 _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
@@ -81,33 +80,33 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
 
 @contextmanager
 def _observing(links: Mapping[tuple[int, ...], Link], admit: Admit) -> Iterator[None]:
-    def begin(group: Any, given: Tensor, sent: Callable[[int], float]) -> bool:
+    def begin(group: Any, given: Tensor, name: str) -> bool:
         group = c10d._resolve_process_group(group) if isinstance(group, str) else group  # type: ignore[arg-type]
         if (link := links.get(tuple(dist.get_process_group_ranks(group)))) is None:
             return True  # a group that a script created
         if not admit(link, given.nbytes):
             return False
-        link.traffic.bytes_sent += round(given.nbytes * sent(link.world))
+        link.traffic.bytes_sent += round(given.nbytes * SENT[name](link.world))
         link.traffic.messages += 1
         return True
 
     def functional(name: str, kernel: Any, keys: Any, given: Tensor, *args: Any) -> Any:
-        if begin(args[-1], given, FUNCTIONAL[name]):
+        if begin(args[-1], given, name):
             return kernel.call_boxed(keys, given, *args)
         return torch.zeros_like(torch._library.utils.lookup_op(name)(given.to("meta"), *args), device=given.device)
 
-    def in_place(call: Any, sent: Any, output: Tensor, input: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if begin(kwargs.get("group"), input, sent):
+    def in_place(call: Any, name: str, output: Tensor, input: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if begin(kwargs.get("group"), input, name):
             return call(output, input, *args, **kwargs)
         output.zero_()
         return None
 
     with ExitStack() as stack:
-        for name in FUNCTIONAL:
+        for name in SENT:
             library = stack.enter_context(torch.library._scoped_library(name.partition("::")[0], "IMPL"))
             library.impl(
                 name, partial(functional, name, torch.library.get_kernel(name, "CUDA")), "CUDA", with_keyset=True
             )
-        for name, sent in (("all_gather_single", ALL_GATHER), ("reduce_scatter_single", SCATTER)):  # FSDP's
-            stack.enter_context(patch.object(dist, name, partial(in_place, getattr(dist, name), sent)))
+        for call, name in (("all_gather_single", GATHER), ("reduce_scatter_single", SCATTER)):  # FSDP's
+            stack.enter_context(patch.object(dist, call, partial(in_place, getattr(dist, call), name)))
         yield

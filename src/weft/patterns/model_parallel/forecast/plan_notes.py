@@ -37,7 +37,7 @@ def why_not_deferred(split: ModelSplit) -> str:
 
 def _preflight(split: ModelSplit) -> Iterator[str]:
     if split.facts.device != "cpu":
-        yield "The preflight ran on the CPU, because the model may not fit on one GPU. Times in this plan are CPU times."
+        yield "The preflight ran on the CPU, because the model may not fit on one GPU. Its timings are CPU timings."
 
 
 def _stages(split: ModelSplit) -> Iterator[str]:
