@@ -192,6 +192,8 @@ def replace_nccl(torch):
             )
             self.options = options
 
+        _group_start = _group_end = lambda self: None
+
     dist.ProcessGroupNCCL = dist.distributed_c10d.ProcessGroupNCCL = ProcessGroupNCCL
     dist.distributed_c10d._NCCL_AVAILABLE = True
     torch.cuda.nccl.version = lambda: (0, 0, 0)
