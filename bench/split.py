@@ -1,6 +1,6 @@
 """Model-parallel benchmarks: memory per worker, step time against plain PyTorch, and accuracy of Weft's predictions.
 
-    python bench/split.py [--quick] [--only PART ...] [--rounds N] [--save]
+    python bench/split.py [--quick] [--only PART ...] [--rounds N] [--device cuda] [--save]
 
 Parts:
     memory: `codelm -t size=large` (116M parameters, AdamW) on 4 workers against a single process, with a global batch
@@ -15,6 +15,9 @@ Parts:
         the schedule that `auto` chooses with the fastest one, using `-o trial=always` because the runs are short.
     layouts: Memory, bytes sent and step time, measured and predicted, for one worker, two replicas and each two-worker
         layout. It runs on one host and between two at 1 Gbit/s and 100 Mbit/s. --save writes docs/split.svg.
+
+With --device cuda, only memory (4 GPUs, as measured by torch's allocator) and step (2 GPUs, against NCCL) are run. The
+other parts test predictions of step time, which Weft makes only for CPUs.
 
 Compared programs run in turns while the others are frozen (turns.py), so that they see the same machine load. A turn
 lasts 8 s and at least two full steps. Comparisons with PyTorch use three times as many turns of 4 s, and comparisons
@@ -61,6 +64,7 @@ from weft.report.exporters import Silent
 from weft.testing.hosts import Host, hosts, why_not
 
 PARTS = ("memory", "step", "schedules", "slowlink", "layouts")
+GPU_PARTS = ("memory", "step")
 WANTED = {
     "mem_sharded": 0.35,
     "mem_pipeline": 0.40,
@@ -78,7 +82,7 @@ WAYS = {  # baseline name -> Weft's pattern and options
     "zbv": ("pipeline", "-o", "schedule=zbv"),
 }
 WEFT = (sys.executable, "-m", "weft")
-SOURCE = str(Path(weft.__file__).parents[1])
+SOURCE = os.pathsep.join(filter(None, [str(Path(weft.__file__).parents[1]), os.environ.get("PYTHONPATH")]))
 ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE}
 RATE = "100mbit"
 LAYOUTS = {  # name -> workers, pattern
@@ -91,7 +95,6 @@ LAYOUTS = {  # name -> workers, pattern
 RATES = {"one host": None, "1 Gbit/s": "1gbit", "100 Mbit/s": "100mbit"}
 PICTURE = Path(__file__).parent.parent / "docs" / "split.svg"
 PORT = 29500
-ENDLESS = 2000  # steps
 FROZEN_S = 3600  # timeout long enough for a worker to stay frozen during the other turns
 Say = Callable[[str], None]
 
@@ -106,15 +109,21 @@ class Setup:
     steps: int
     seq_len: int = 0
     turn_s: float = 8.0
+    device: str = "cpu"
 
     @property
     def task(self) -> dict[str, Any]:
         return {"size": self.size, "test_windows": 2, "seq_len": self.seq_len}
 
+    @property
+    def endless(self) -> int:
+        """A number of steps that a program does not reach before it is killed."""
+        return 2000 if self.device == "cpu" else 1_000_000
+
     def command(self, *pattern: str) -> list[str]:
         options = [word for key, value in self.task.items() for word in ("-t", f"{key}={value}")]
         sizes = ["--batch", str(self.batch), "--steps", str(self.warmup + self.steps), "--save-every", "0"]
-        return ["run", "codelm", *options, "--pattern", *pattern, *sizes, "--json"]
+        return ["run", "codelm", *options, "--pattern", *pattern, *sizes, "--device", self.device, "--json"]
 
 
 LARGE = Setup("large", 4, 0, 3, seq_len=16)
@@ -140,14 +149,19 @@ class Ours(NamedTuple):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="one short round of a little of it: shows that it works")
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="these parts alone")
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="these parts alone")
     parser.add_argument("--rounds", type=int, default=3, help="repeats of whole runs")
     parser.add_argument("--turns", type=int, default=8, help="of programs that are compared side by side")
     parser.add_argument("--save", action="store_true", help="write bench/results/split.json and .md")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     args = parser.parse_args()
+    possible = PARTS if args.device == "cpu" else GPU_PARTS
+    args.only = args.only or possible
+    if not set(args.only) <= set(possible):
+        parser.error(f"--device {args.device} supports only these parts: {', '.join(possible)}")
     rounds = 1 if args.quick else args.rounds
     step_turns, schedule_turns = (1, 1) if args.quick else (3 * args.turns, 2 * args.turns)
-    where = machine()
+    where = machine(args.device)
     lines: list[str] = []
     figures: dict[str, float] = {}
     samples: dict[str, Any] = {}
@@ -159,8 +173,8 @@ def main() -> None:
     say(f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}; median [least..greatest]")
     if "memory" in args.only:
         model, at_once = (SMALL_MEMORY, 4) if args.quick else (LARGE, 1)
-        figures |= memory(model, rounds, at_once, samples, say)
-    setup = SMALL if args.quick else MEDIUM
+        figures |= memory(replace(model, device=args.device), rounds, at_once, samples, say)
+    setup = replace(SMALL if args.quick else MEDIUM, device=args.device)
     if "step" in args.only:
         figures |= steps(setup, step_turns, ["1f1b"] if args.quick else list(WAYS), samples, say)
     if "schedules" in args.only:
@@ -179,7 +193,7 @@ def main() -> None:
             if name in figures and figures[name] > wanted:
                 say(f"falls short: {name} {figures[name]:g}, wanted at most {wanted:g}")
     if args.save:
-        parts = [] if len(args.only) == len(PARTS) else args.only
+        parts = [] if len(args.only) == len(possible) else args.only
         command = " ".join(["python", *sys.argv])
         for path in save("split", where, lines, {"ratios": figures, "samples": samples}, command, parts):
             print(f"wrote {path}")
@@ -262,7 +276,7 @@ def weft_program(
     """Return a program with two workers, on one or two hosts, that trains until it is killed."""
     known = ["-o", "trial=never"] if pattern[0] == "pipeline" else []  # a run this long would start with a trial
     command = [
-        *replace(setup, steps=ENDLESS).command(*pattern, *known),
+        *replace(setup, steps=setup.endless).command(*pattern, *known),
         "--run-dir",
         str(place),
         "--deadline",
@@ -285,9 +299,18 @@ def weft_program(
 
 
 def torch_program(setup: Setup, way: str, place: Path) -> Program:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--local-addr",
+        "127.0.0.1",
+        "--nproc-per-node",
+        "2",
+    ]
     command += [str(PEERS / "torch_split.py"), way, "--options", json.dumps(setup.task), "--batch", str(setup.batch)]
-    command += ["--steps", str(ENDLESS)]
+    command += ["--steps", str(setup.endless), "--device", setup.device]
 
     def start() -> list[subprocess.Popen[bytes]]:
         with place.open("wb") as file:
@@ -389,7 +412,7 @@ def schedules(setup: Setup, turns: int, among: Sequence[str], samples: dict[str,
 
 def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
     """Return the step time that `weft explain` predicts for each schedule, all from a single profile."""
-    settings = {"workers": 2, "steps": setup.steps, "batch": setup.batch, "partition": "shuffle"}
+    settings = {"workers": 2, "steps": setup.steps, "batch": setup.batch, "partition": "shuffle", "device": "cpu"}
     config = make_config("codelm", "pipeline", "local", setup.task, {}, **settings)
     with open_cluster(config) as session:
         known = prepare(config, session, Silent(), None)

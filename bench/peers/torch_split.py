@@ -1,4 +1,4 @@
-"""Baselines for split.py: model-parallel codelm in plain PyTorch over Gloo, run under torchrun.
+"""Baselines for split.py: model-parallel codelm in plain PyTorch over Gloo or NCCL, run under torchrun.
 
 "fsdp" applies fully_shard to each block and to the model. "tensor" uses parallelize_module with paired column and row
 sharding, split by head. The others use torch.distributed.pipelining with equal numbers of blocks per stage, and sum the
@@ -15,7 +15,8 @@ import json
 import os
 import time
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -53,13 +54,17 @@ def main() -> None:
     parser.add_argument("--batch", type=int, required=True, help="examples per step, of all workers")
     parser.add_argument("--microbatches", type=int, default=8)
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     args = parser.parse_args()
 
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
+    if args.device == "cuda":
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    # The other programs take their turns while this one is frozen, and NCCL's watchdog counts that time.
+    dist.init_process_group("nccl" if args.device == "cuda" else "gloo", timeout=timedelta(hours=1))
     task = CodeLM(**args.options)
     torch.manual_seed(key_int(0, "init"))
-    model = task.model()
+    model = task.model().to(args.device)
     assert isinstance(model, ByteTransformer)
     make = {"fsdp": sharded, "tensor": tensor}.get(args.way)
     step = make(task, model, args.batch, args.steps) if make else pipeline(task, model, args, args.steps)
@@ -85,19 +90,29 @@ def tell(**values: Any) -> None:
     os.write(1, (json.dumps(values) + "\n").encode())
 
 
+def device_of(model: nn.Module) -> torch.device:
+    return next(model.parameters()).device
+
+
+def batches_on(model: nn.Module, task: CodeLM, size: int, rank: int, world: int) -> Iterator[list[Tensor]]:
+    device = device_of(model)
+    for batch in batches_of(task, size, rank, world):
+        yield batch if device.type == "cpu" else [t.pin_memory().to(device, non_blocking=True) for t in batch]
+
+
 def sharded(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step:
     world, rank = dist.get_world_size(), dist.get_rank()
-    mesh = init_device_mesh("cpu", (world,))
+    mesh = init_device_mesh(device_of(model).type, (world,))
     for block in model.blocks:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    batches = batches_of(task, batch // world, rank, world)
+    batches = batches_on(model, task, batch // world, rank, world)
     return training(task, model, [list(model.parameters())], lambda: next(batches), total, 1 / world)
 
 
 def tensor(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step:
     world, rank = dist.get_world_size(), dist.get_rank()
-    mesh = init_device_mesh("cpu", (world,))
+    mesh = init_device_mesh(device_of(model).type, (world,))
     plan: dict[str, Any] = {
         "qkv": ColwiseParallel(),
         "out": RowwiseParallel(),
@@ -109,7 +124,7 @@ def tensor(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step
         parallelize_module(block, mesh, plan, src_data_rank=None)
         block.heads //= world
         block.forward = types.MethodType(with_own_heads, block)  # type: ignore[method-assign]
-    batches = batches_of(task, batch, 0, 1)
+    batches = batches_on(model, task, batch, 0, 1)
     cut = [p for p in model.parameters() if isinstance(p, DTensor)]
     rest = [p for p in model.parameters() if not isinstance(p, DTensor)]  # AdamW cannot mix DTensors and tensors
     return training(task, model, [cut, rest], lambda: next(batches), total, 1.0 if rank == 0 else 0.0)
@@ -183,7 +198,7 @@ def pipeline(task: CodeLM, model: ByteTransformer, args: argparse.Namespace, tot
     num, last = len(placement), placement[-1]
     cuts = [len(model.blocks) * k // num for k in range(num + 1)]
     modules = {k: Stage(model, range(cuts[k], cuts[k + 1])) for k in range(num) if placement[k] == rank}
-    stages = [pipelining.PipelineStage(module, k, num, torch.device("cpu")) for k, module in modules.items()]
+    stages = [pipelining.PipelineStage(module, k, num, device_of(model)) for k, module in modules.items()]
 
     def loss_of(logits: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
@@ -197,7 +212,7 @@ def pipeline(task: CodeLM, model: ByteTransformer, args: argparse.Namespace, tot
         model.head.weight = nn.Parameter(embed.detach().clone())
     params = list(dict.fromkeys(p for module in modules.values() for p in module.parameters()))
     optimizer, rates = optimizing(task, [params], total)
-    batches = batches_of(task, args.batch, 0, 1)
+    batches = batches_on(model, task, args.batch, 0, 1)
 
     def step() -> float | None:
         windows = next(batches)[0].long()

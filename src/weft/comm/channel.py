@@ -30,6 +30,7 @@ from weft.errors import CommError
 
 ALIGN = 64
 MAX_QUEUED = 1024  # maximum number of unsent messages
+POLL_S = 1e-4  # interval between checks of a transfer on the GPU
 JOIN_S = 1.0  # timeout for threads to exit; a blocked call is interrupted within half a second
 
 Tag = Hashable
@@ -192,7 +193,15 @@ class NcclChannel(Channel):
         super().flush()
         self.link.traffic.bytes_sent += self._sent  # only now, because the background thread also writes to it
         self._sent = 0
-        for tag in list(self._in_flight):
+        for tag, (_, works) in list(self._in_flight.items()):
+            # Wait on the host, because a stream that waits for a stuck peer is ended only by NCCL's watchdog.
+            begin = time.monotonic()
+            while not all(work.is_completed() for work in works):
+                self._check()
+                if time.monotonic() - begin > self.deadline_s:
+                    raise timeout_error([self.peer], self.deadline_s, f"the delivery of message {tag}")
+                time.sleep(POLL_S)
+            self.waited_s += time.monotonic() - begin
             self._finish(tag)
 
     def _start(self, transfer: Callable[..., Any], tag: Tag, message: Message) -> None:

@@ -6,19 +6,22 @@ the host as they are issued, so that their bytes are added to the traffic of the
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
+from torch.distributed import _functional_collectives as funcol
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.tensor import placement_types
 
 from weft.comm.link import Link
 from weft.comm.process_group_backend import check_no_default_group
@@ -27,22 +30,23 @@ from weft.comm.process_group_backend import check_no_default_group
 #: this returns False.
 Admit = Callable[[Link, int], bool]
 
-#: The operators through which DTensor communicates, each with the bytes that one of n ranks sends in a ring per byte of
-#: its input. The last argument of each operator is the group.
-GATHER, SCATTER = "_c10d_functional::all_gather_into_tensor", "_c10d_functional::reduce_scatter_tensor"
-SENT: dict[str, Callable[[int], float]] = {
-    GATHER: lambda n: n - 1,
-    SCATTER: lambda n: (n - 1) / n,
-    "_c10d_functional::all_reduce": lambda n: 2 * (n - 1) / n,
-    "_dtensor::shard_dim_alltoall": lambda n: (n - 1) / n,
-}
+#: The functions through which FSDP and DTensor communicate, each with the bytes that one of n ranks sends in a ring per
+#: byte of its input.
+COLLECTIVES: list[tuple[Any, str, Callable[[int], float]]] = [
+    (dist, "all_gather_single", lambda n: n - 1),
+    (dist, "reduce_scatter_single", lambda n: (n - 1) / n),
+    (funcol, "all_gather_single", lambda n: n - 1),
+    (funcol, "reduce_scatter_single", lambda n: (n - 1) / n),
+    (funcol, "all_reduce", lambda n: 2 * (n - 1) / n),
+    (placement_types, "shard_dim_alltoall", lambda n: (n - 1) / n),
+]
 _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
 
 def _options(link: Link) -> Any:
     """Return the options for an NCCL group. Its watchdog aborts the process, so Weft's timeout must expire first."""
     options = c10d.ProcessGroupNCCL.Options()  # type: ignore[attr-defined]
-    options._timeout = timedelta(seconds=2 * link.deadline_s + 30)
+    options._timeout = timedelta(seconds=2 * link.deadline_s + 60)
     return options
 
 
@@ -68,7 +72,10 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
     dist.init_process_group("nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout)
     _OWNER.append(world)
     try:
-        with _observing({**groups, tuple(range(world.world)): world}, admit):
+        links = {**groups, tuple(range(world.world)): world}
+        with ExitStack() as stack:
+            for module, name, sent in COLLECTIVES:
+                stack.enter_context(patch.object(module, name, _observed(getattr(module, name), sent, links, admit)))
             yield
     finally:
         _OWNER.clear()
@@ -78,35 +85,28 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
             c10d._abort_process_group()
 
 
-@contextmanager
-def _observing(links: Mapping[tuple[int, ...], Link], admit: Admit) -> Iterator[None]:
-    def begin(group: Any, given: Tensor, name: str) -> bool:
-        group = c10d._resolve_process_group(group) if isinstance(group, str) else group  # type: ignore[arg-type]
-        if (link := links.get(tuple(dist.get_process_group_ranks(group)))) is None:
-            return True  # a group that a script created
-        if not admit(link, given.nbytes):
-            return False
-        link.traffic.bytes_sent += round(given.nbytes * SENT[name](link.world))
-        link.traffic.messages += 1
-        return True
+def _observed(
+    call: Callable[..., Any], sent: Callable[[int], float], links: Mapping[tuple[int, ...], Link], admit: Admit
+) -> Callable[..., Any]:
+    """Wrap the collective ``call``, so that it asks ``admit`` first and counts its bytes."""
+    signature = inspect.signature(call)
 
-    def functional(name: str, kernel: Any, keys: Any, given: Tensor, *args: Any) -> Any:
-        if begin(args[-1], given, name):
-            return kernel.call_boxed(keys, given, *args)
-        return torch.zeros_like(torch._library.utils.lookup_op(name)(given.to("meta"), *args), device=given.device)
-
-    def in_place(call: Any, name: str, output: Tensor, input: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if begin(kwargs.get("group"), input, name):
-            return call(output, input, *args, **kwargs)
-        output.zero_()
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        bound = signature.bind(*args, **kwargs).arguments
+        *outputs, name = [name for name, value in bound.items() if isinstance(value, Tensor)]
+        given, group = bound[name], (bound["mesh"], bound["mesh_dim"]) if "mesh" in bound else bound.get("group")
+        group = funcol._resolve_group(group or dist.group.WORLD)
+        group = c10d._resolve_process_group(group) if isinstance(group, str) else group
+        link = links.get(tuple(dist.get_process_group_ranks(group)))  # None for a group that a script created
+        if link is None or given.is_meta or is_fake(given):  # DTensor infers shapes with fake tensors
+            return call(*args, **kwargs)
+        if admit(link, given.nbytes):
+            link.traffic.bytes_sent += round(given.nbytes * sent(link.world))
+            link.traffic.messages += 1
+            return call(*args, **kwargs)
+        if not outputs:
+            return given.new_zeros(call(**bound | {name: given.to("meta")}).shape)
+        bound[outputs[0]].zero_()
         return None
 
-    with ExitStack() as stack:
-        for name in SENT:
-            library = stack.enter_context(torch.library._scoped_library(name.partition("::")[0], "IMPL"))
-            library.impl(
-                name, partial(functional, name, torch.library.get_kernel(name, "CUDA")), "CUDA", with_keyset=True
-            )
-        for call, name in (("all_gather_single", GATHER), ("reduce_scatter_single", SCATTER)):  # FSDP's
-            stack.enter_context(patch.object(dist, call, partial(in_place, getattr(dist, call), name)))
-        yield
+    return observed
