@@ -91,9 +91,13 @@ def peer_extra(name: str) -> str | None:
     return None
 
 
-def machine() -> dict[str, Any]:
+def machine(device: str = "cpu") -> dict[str, Any]:
+    """Describe this machine. Its GPUs are listed only if the benchmark runs on them."""
     import torch
 
+    gpus = range(torch.cuda.device_count() if device == "cuda" and torch.cuda.is_available() else 0)
+    if device == "cuda" and not gpus:
+        raise SystemExit("--device cuda needs a GPU, but torch sees none. Run `weft doctor` to find out why.")
     info = Path("/proc/cpuinfo")
     found = re.search(r"model name\s*:\s*(.+)", info.read_text()) if info.exists() else None
     return {
@@ -104,7 +108,7 @@ def machine() -> dict[str, Any]:
         "os": f"{platform.system()} {platform.release()}",
         "python": platform.python_version(),
         "torch": torch.__version__,
-    }
+    } | ({"gpus": [torch.cuda.get_device_properties(k).name for k in gpus]} if gpus else {})
 
 
 def save(
@@ -117,10 +121,11 @@ def save(
 ) -> list[Path]:
     """Write the figures to bench/results/BENCH.json and the printed lines to BENCH.md, replacing earlier results.
 
-    If only some ``parts`` of a benchmark were run, their names are appended to the file names.
+    If only some ``parts`` of a benchmark were run, their names are appended to the file names. So is "cuda" for a
+    run on GPUs, which therefore never replaces a CPU result.
     """
     date = datetime.datetime.now(datetime.UTC).date().isoformat()
-    stem = "-".join([bench, *parts])
+    stem = "-".join([bench, *parts, *["cuda"] * ("gpus" in where)])
     RESULTS.mkdir(exist_ok=True)
     as_json, as_text = RESULTS / f"{stem}.json", RESULTS / f"{stem}.md"
     as_json.write_text(json.dumps({"date": date, "command": command, "machine": where, **figures}, indent=2) + "\n")

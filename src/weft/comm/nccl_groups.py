@@ -10,7 +10,6 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
 
@@ -25,6 +24,7 @@ from torch.distributed.tensor import placement_types
 
 from weft.comm.link import Link
 from weft.comm.process_group_backend import check_no_default_group
+from weft.comm.torch_distributed.process_groups import watchdog_timeout
 
 #: Called with the link and the size of the input before each collective. The collective is skipped and yields zeros if
 #: this returns False.
@@ -44,9 +44,8 @@ _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
 
 def _options(link: Link) -> Any:
-    """Return the options for an NCCL group. Its watchdog aborts the process, so Weft's timeout must expire first."""
     options = c10d.ProcessGroupNCCL.Options()  # type: ignore[attr-defined]
-    options._timeout = timedelta(seconds=2 * link.deadline_s + 60)
+    options._timeout = watchdog_timeout(link.deadline_s)
     return options
 
 
@@ -68,7 +67,7 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
         return
     check_no_default_group()
     # Without a device_id, communicators are created on first use, and each pair of pipeline ranks gets its own stream.
-    timeout = _options(world)._timeout
+    timeout = watchdog_timeout(world.deadline_s)
     dist.init_process_group("nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout)
     _OWNER.append(world)
     try:

@@ -137,7 +137,8 @@ class SplitReplica(Replica):
             update = super().gradients()
         waited = (self.pipeline.waited_s if self.pipeline else 0.0) - waited
         self.report.wait_s += waited
-        self.report.compute_s -= self._seconds_in_links() - before + waited
+        # On a GPU, the host may wait while the device computes.
+        self.report.compute_s = max(0.0, self.report.compute_s - (self._seconds_in_links() - before + waited))
         if not self.mesh_position.reports:
             update.weight, self.report.losses, self.report.weights = 0.0, [0.0], [0.0]
         return update
@@ -206,6 +207,8 @@ class SplitReplica(Replica):
             batches.append(batch)
             weights.append(float(weight))
         loaded = time.perf_counter()
+        if self.gpu is not None:
+            self.gpu.lap("data")
         shares = [n / self.total_examples for n in weights]
         losses = pipeline.step(batches, shares, key_int(self.seed, "step", self.share, self.step) >> 1, self.precision)
         self._check_frozen()
