@@ -3,6 +3,7 @@
 // Operations run in the background. Work::wait blocks the host, whereas NCCL blocks only the current stream. As in NCCL, messages have no tags,
 // and an operation that exceeds the group's timeout aborts the process.
 #include <ATen/ops/from_blob.h>
+#include <c10/core/InferenceMode.h>
 #include <pybind11/functional.h>
 #include <pybind11/pybind11.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
@@ -74,6 +75,7 @@ struct Nccl : Backend {
     auto made = c10::make_intrusive<Pending>();
     made->outputs = outputs;
     std::thread([work, made, averaged, size = getSize(), aborted = aborted]() mutable {
+      c10::InferenceMode inference;  // the outputs may be inference tensors
       std::exception_ptr failure;
       try {
         work->wait();
