@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -196,6 +197,13 @@ class Branches(nn.Module):
         return sum(block(x).sum(1, keepdim=True) for block in self.blocks[:: -1 if is_second else 1])
 
 
+class Stuck(Wide):
+    def loss(self, model, batch):
+        if torch.distributed.is_initialized() and torch.distributed.get_rank() == 1:
+            time.sleep(200)
+        return super().loss(model, batch)
+
+
 class Branching(Regression):
     def model(self):
         return Branches()
@@ -206,7 +214,7 @@ class Branching(Regression):
     [
         row("different blocks", "soak", Branching(), Sharded(), 2, [], "must run the same blocks"),
         row("frozen shard", "soak", Wide(), Sharded(), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
-        row("frozen stage", "soak", Wide(), Pipeline(schedule="1f1b"), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
+        row("stuck stage", "soak", Stuck(), Pipeline(schedule="1f1b"), 2, [], "Timed out .* waiting for rank 1"),
     ],
 )
 def test_a_failure_is_reported_by_weft_and_not_by_nccl(tmp_path, task, pattern, workers, faults, message):

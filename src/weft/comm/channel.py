@@ -15,6 +15,7 @@ import contextlib
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
@@ -168,12 +169,11 @@ class NcclChannel(Channel):
 
     def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
         super().__init__(link, sends, peer, deadline_s)
-        self._in_flight: dict[Tag, tuple[Message, list[Any]]] = {}  # the tensors stay alive until their Works end
+        self._posted: dict[Tag, tuple[Message, list[Any]]] = {}
+        self._in_flight: deque[tuple[Tag, Message, list[Any]]] = deque()  # keeps tensors alive until their Works end
         self._sent = 0  # bytes since the last flush
 
     def send(self, tag: Tag, message: Message) -> None:
-        for done in [tag for tag, (_, works) in self._in_flight.items() if all(w.is_completed() for w in works)]:
-            self._finish(done)
         head = bytearray(msgspec.msgpack.encode(kinds_of(message)))
         super().send(tag, [torch.frombuffer(head, dtype=torch.uint8)])
         # The output of a tensor-parallel layer may be a wrapper whose all-reduce is still running.
@@ -183,35 +183,46 @@ class NcclChannel(Channel):
 
     def post(self, tag: Tag) -> None:
         kinds = msgspec.msgpack.decode(super().take(tag)[0].numpy().tobytes())
-        self._start(dist.irecv, tag, [torch.empty(s, dtype=getattr(torch, name), device="cuda") for name, s in kinds])
+        message = [torch.empty(shape, dtype=getattr(torch, name), device="cuda") for name, shape in kinds]
+        self._posted[tag] = message, self._start(dist.irecv, tag, message)
 
     def take(self, tag: Tag) -> Message:
         """Return the message with ``tag``. Call ``post`` first. Only the current stream waits for the transfer."""
-        return self._finish(tag)
-
-    def flush(self) -> None:
-        super().flush()
-        self.link.traffic.bytes_sent += self._sent  # only now, because the background thread also writes to it
-        self._sent = 0
-        for tag, (_, works) in list(self._in_flight.items()):
-            # Wait on the host, because a stream that waits for a stuck peer is ended only by NCCL's watchdog.
-            begin = time.monotonic()
-            while not all(work.is_completed() for work in works):
-                self._check()
-                if time.monotonic() - begin > self.deadline_s:
-                    raise timeout_error([self.peer], self.deadline_s, f"the delivery of message {tag}")
-                time.sleep(POLL_S)
-            self.waited_s += time.monotonic() - begin
-            self._finish(tag)
-
-    def _start(self, transfer: Callable[..., Any], tag: Tag, message: Message) -> None:
-        self._in_flight[tag] = message, [transfer(byte_view(t), self.peer) for t in message if t.numel()]
-
-    def _finish(self, tag: Tag) -> Message:
-        message, works = self._in_flight.pop(tag)
+        message, works = self._posted.pop(tag)
         for work in works:
             work.wait()
         return message
+
+    def flush(self) -> None:
+        """Wait for all transfers on the host, because a stream that waits for a stuck peer has no timeout."""
+        super().flush()
+        self.link.traffic.bytes_sent += self._sent  # only now, because the background thread also writes to it
+        self._sent = 0
+        begin = since = time.monotonic()
+        while self._in_flight:
+            self._check()
+            if self._release():
+                since = time.monotonic()
+            elif time.monotonic() - since > self.deadline_s:
+                raise timeout_error([self.peer], self.deadline_s, f"the transfer of message {self._in_flight[0][0]}")
+            else:
+                time.sleep(POLL_S)
+        self.waited_s += time.monotonic() - begin
+
+    def _start(self, transfer: Callable[..., Any], tag: Tag, message: Message) -> list[Any]:
+        while self._release():
+            pass
+        works = [transfer(byte_view(t), self.peer) for t in message if t.numel()]
+        self._in_flight.append((tag, message, works))
+        return works
+
+    def _release(self) -> bool:
+        """Forget the oldest transfer if it has ended, and return whether it had."""
+        if not self._in_flight or not all(work.is_completed() for work in self._in_flight[0][2]):
+            return False
+        for work in self._in_flight.popleft()[2]:
+            work.wait()  # raises the error, if there is one
+        return True
 
 
 def fail_together(channels: Sequence[Channel]) -> None:

@@ -120,7 +120,7 @@ class PipelineExecutor:
         with self._seeded(run.seed_item):
             for each in self.order:
                 run.transfer(each) if isinstance(each, Transfer) else run.do(each)
-        for channel in self.out.values():
+        for channel in self.channels:
             channel.flush()
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
 
@@ -171,7 +171,7 @@ class PipelineExecutor:
                 kept[stage + 1] = tensors_of(made)
             else:
                 self.out[after].send(("evaluate", stage + 1), [local_tensor(t) for t in tensors_of(made)])
-        for channel in self.out.values():
+        for channel in self.channels:
             channel.flush()
         return result
 
