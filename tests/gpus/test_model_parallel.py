@@ -17,7 +17,7 @@ import torch
 from tests.laws.test_reference import CASES
 from tests.laws.test_resume import Split
 from tests.laws.test_split import ByNorm
-from tests.support.pipeline import MaskedBlocks
+from tests.support.pipeline import Idioms, MaskedBlocks
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.split import Broad, Dropped, ShortSequences, Wide, train
 from tests.support.state_equality import assert_same
@@ -99,7 +99,7 @@ def test_equals_one_process_and_resumes_exactly(tmp_path, task, pattern, workers
     [
         pytest.param(*case.values, id=case.id, marks=pytest.mark.gpus(case.values[2]["workers"]))
         for case in CASES
-        if isinstance(case.values[1], SplitPattern)
+        if isinstance(case.values[1], SplitPattern) and case.values[0] is not Idioms  # that task calls .cpu()
     ],
 )
 def test_the_cpu_cases_equal_one_process(tmp_path, make, pattern, settings, tolerance):
