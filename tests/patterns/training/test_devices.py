@@ -17,6 +17,7 @@ import weft
 from weft.config import Config, TaskRef
 from weft.driver.planning import facts as driver_facts
 from weft.errors import ConfigError
+from weft.patterns.aspects import Capabilities
 from weft.patterns.facts import ParamFact
 from weft.patterns.registry import PATTERNS
 from weft.patterns.training import devices
@@ -90,10 +91,13 @@ def test_workers_that_join_take_the_gpus_in_turn(show: Any) -> None:
         devices.joiner_device(facts, config_of(device="cuda"), 2)
 
 
-@pytest.mark.parametrize("name", ["sharded", "pipeline", "tensor", "mesh"])
-def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -> None:
+class OnlyOnCpus(weft.AllReduce):
+    capabilities = Capabilities(supports_gpus=False)
+
+
+def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any) -> None:
     show(8)
-    assert choose_device(config_of(), PATTERNS[name](), 2) == (torch.device("cpu"), f"auto: {name} runs only on CPUs")
+    assert choose_device(config_of(), OnlyOnCpus(), 2) == (torch.device("cpu"), "auto: allreduce runs only on CPUs")
 
 
 @pytest.mark.parametrize(
