@@ -14,7 +14,7 @@ from tests.support.ssh_runs import (
     output_of,
     step_in,
 )
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_full, rest_soak
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts]
 
@@ -77,7 +77,7 @@ def test_a_host_that_returns_without_its_data_is_left_out(hosts):
     assert_undisturbed(run.folder)
 
 
-@pytest.mark.parametrize(("pattern", "more"), list(zip(PATTERNS, ["", "--hosts b,c", ""])))
+@pytest.mark.parametrize(("pattern", "more"), rest_soak(zip(PATTERNS, ["", "--hosts b,c", ""])))
 def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more):
     a, b, c = hosts
     run = training(a, pattern)

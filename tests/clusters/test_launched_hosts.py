@@ -66,6 +66,7 @@ def under_torchrun(pair, tmp_path, runs):
     return {name: pair[0].path(f"{name}/plan.json").read_text() for name in runs}
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_every_pattern_under_torchrun_equals_one_host(pair, tmp_path):
     runs = {name: JOB | {"pattern": name, "insecure": True} | SETTINGS.get(name, {}) for name in PATTERNS}

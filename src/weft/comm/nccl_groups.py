@@ -10,12 +10,12 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Any
-from unittest.mock import patch
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import _resolve_process_group
 from torch._subclasses.fake_tensor import is_fake
 from torch.distributed import _functional_collectives as funcol
 from torch.distributed import distributed_c10d as c10d
@@ -44,7 +44,7 @@ _OWNER: list[Link] = []  # the link whose ranks form the current default group
 
 
 def _options(link: Link) -> Any:
-    options = c10d.ProcessGroupNCCL.Options()  # type: ignore[attr-defined]
+    options = c10d.ProcessGroupNCCL.Options()
     options._timeout = watchdog_timeout(link.deadline_s)
     return options
 
@@ -74,7 +74,8 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
         links = {**groups, tuple(range(world.world)): world}
         with ExitStack() as stack:
             for module, name, sent in COLLECTIVES:
-                stack.enter_context(patch.object(module, name, _observed(getattr(module, name), sent, links, admit)))
+                stack.callback(setattr, module, name, call := getattr(module, name))
+                setattr(module, name, _observed(call, sent, links, admit))
             yield
     finally:
         _OWNER.clear()
@@ -95,7 +96,7 @@ def _observed(
         *outputs, name = [name for name, value in bound.items() if isinstance(value, Tensor)]
         given, group = bound[name], (bound["mesh"], bound["mesh_dim"]) if "mesh" in bound else bound.get("group")
         group = funcol._resolve_group(group or dist.group.WORLD)
-        group = c10d._resolve_process_group(group) if isinstance(group, str) else group
+        group = _resolve_process_group(cast(Any, group)) if isinstance(group, str) else group
         link = links.get(tuple(dist.get_process_group_ranks(group)))  # None for a group that a script created
         if link is None or given.is_meta or is_fake(given):  # DTensor infers shapes with fake tensors
             return call(*args, **kwargs)

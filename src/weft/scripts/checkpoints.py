@@ -20,12 +20,14 @@ from weft.patterns.base import dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
+from weft.patterns.training.attributes.extra_state import place_extra_state
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
     optimizer_state_by_name,
 )
 from weft.patterns.training.rng_state import generator_state, set_generator_state
+from weft.patterns.training.saved_tensors import place_like
 from weft.resilience import checkpoint
 from weft.runtime.checkpointing import save_jointly, saving_pattern
 from weft.scripts.loader import PreparedLoader
@@ -157,7 +159,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     first, own = parts[COMMON_PART], parts[part_of(link.rank if alike else 0)]
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
-    training.model.load_state_dict(first["model"])
+    training.model.load_state_dict(place_extra_state(training.model, first["model"], training.device))
     for k, optimizer in enumerate(training.optimizers):
         if INNER in lost:
             state = mean_state([part["optimizers"][k] for part in parts.values()])
@@ -165,7 +167,9 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
             state = own.get("optimizers", first["optimizers"])[k]
         load_optimizer_state_by_name(optimizer, training.params, state)
     for name, each in others.items():
-        each.load_state_dict((first if lost else own)["others"][name])
+        state = (first if lost else own)["others"][name]
+        is_on_cpu = type(each) is PreparedLoader  # its tensors are generator states
+        each.load_state_dict(state if is_on_cpu else place_like(state, each.state_dict(), training.device))
     accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
     names = [name for name in training.params if any(name in each for each in accumulated)]
     training.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})

@@ -28,7 +28,7 @@ def gpu_generators(device: torch.device) -> list[torch.Generator]:
     """Return the default generator of ``device`` in a list, which is empty for the CPU."""
     if device.type != "cuda":
         return []
-    torch.cuda.init()  # type: ignore[no-untyped-call]
+    torch.cuda.init()
     return [torch.cuda.default_generators[device.index]]
 
 

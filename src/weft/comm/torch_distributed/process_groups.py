@@ -176,9 +176,10 @@ class ProcessGroups:
                 raise lost
             lost = self._interruption or self._peers.find_lost(describe_call())
 
-    def new_store(self) -> Any:
+    def new_store(self) -> Store:
         number = self._store.add(f"stores/{self._gloo.rank()}", 1)
-        return _torch_distributed().PrefixStore(f"store {number}", self._store)
+        store: Store = _torch_distributed().PrefixStore(f"store {number}", self._store)
+        return store
 
     def interrupt(self, error: CommError) -> None:
         """Make a ``wait`` raise ``error`` shortly. Call this from another thread."""

@@ -82,7 +82,8 @@ def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]
 
 def random_state() -> Hashable:
     """Return the state of the global generators, in order to detect whether code samples random numbers."""
-    of_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+    # is_initialized() would not do, because an optimizer's step initializes CUDA even for CPU parameters.
+    of_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_available() else []
     return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state(), *of_gpu))
 
 
