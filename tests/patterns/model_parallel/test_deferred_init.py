@@ -58,6 +58,12 @@ def shares_memory() -> nn.Module:
     return model
 
 
+def keeps_a_mask() -> nn.Module:
+    model = nn.Linear(300, 300)
+    model.mask = torch.ones(300, 300).tril()
+    return model
+
+
 def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
     torch.manual_seed(1)
     return make(), torch.get_rng_state()
@@ -113,6 +119,7 @@ def test_tied_parameters_stay_one() -> None:
         (orthogonal, "orthogonal_"),
         (lambda: nn.LSTM(256, 256), "weakref"),
         (shares_memory, "share storage"),
+        (keeps_a_mask, "besides the model's parameters"),
     ],
 )
 def test_what_cannot_be_late_is_found_out(make: Callable[[], nn.Module], says: str) -> None:

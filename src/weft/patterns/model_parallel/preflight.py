@@ -49,7 +49,8 @@ def learn_before_step(
     with preserve_host_rng():
         seed_everything(key_int(config.seed, "init"))
         # Use a copy of the task, because a task may keep a reference to the last model it created.
-        reason = deferred_init.why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
+        twin = copy.copy(task)
+        reason = deferred_init.why_not(lambda: place_model(twin.model(), None, casting), model)
     torch.set_rng_state(torch_state)
     return {"sharding": ShardingFacts(why_not_deferred=reason)}
 

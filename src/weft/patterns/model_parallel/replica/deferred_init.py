@@ -8,6 +8,7 @@ replaying the operations that it depends on, so each random operation runs twice
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -146,6 +147,11 @@ class DeferredInit(TorchDispatchMode):
                 own.__dict__.update(tensor.__dict__)
                 torch.utils.swap_tensors(tensor, own)
 
+    def is_incomplete(self) -> bool:
+        """Return True if any of the recorded meta tensors still exists."""
+        gc.collect()
+        return any(torch._C._storage_Use_Count(storage._cdata) > 1 for storage in self._storages)
+
     def _memory(self, key: int) -> dict[int, torch.UntypedStorage]:
         """Replay the recorded operations needed to compute the storage with index ``key``.
 
@@ -209,6 +215,8 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
                     f"{name} gets different values with deferred initialization (as with from_pretrained, or with "
                     "orthogonal_ and trunc_normal_, which inspect the tensor they fill)"
                 )
+        if deferred.is_incomplete():  # torch computes with meta operands in some operations, and returns garbage
+            return "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask"
     except Exception as error:
         return (
             f"building it needs real tensor values or addresses ({type(error).__name__}: "
