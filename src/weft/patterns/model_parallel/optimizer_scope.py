@@ -76,9 +76,9 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
             seed_everything(place)
             unlike = SECOND_HALF if place >= len(copies) // 2 else 1.0
             p.grad = torch.randn_like(p) * size * unlike if name in names else None
-        before = random_state()
+        before = random_state(copies.values())
         optimizer.step()
-        if random_state() != before:
+        if random_state(copies.values()) != before:
             return None
     found: dict[str | int, Tensor] = {name: (copies[name].detach() - own[name].detach()).double() for name in names}
     for number, (group, options) in enumerate(zip(optimizer.param_groups, options_of(optimizer), strict=True)):

@@ -126,7 +126,7 @@ def trial_step(
     around = StepSideEffects(task, model, optimizer, used) if is_unusual else None
     again = attributes.changed()
     pointers = {n: p.data_ptr() for n, p in used.items()}
-    random = random_state()
+    random = random_state(used.values())
     try:
         optimizer.step()
     except (TypeError, AssertionError, RuntimeError, ValueError) as error:
@@ -136,7 +136,7 @@ def trial_step(
             f"{name}.optimizer returned {type(optimizer).__name__}, whose step needs a closure to reevaluate the "
             "loss. Use an optimizer that takes one gradient per step, such as SGD or AdamW."
         ) from error
-    draws = random_state() != random
+    draws = random_state(used.values()) != random
     if around is not None:
         around.check(pattern)
     unsaved = unsaved_state_warning(attributes, pattern)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import random
 import zlib
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -80,9 +80,12 @@ def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]
         yield
 
 
-def random_state() -> Hashable:
-    """Return the state of the global generators, in order to detect whether code samples random numbers."""
-    of_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+def random_state(params: Iterable[torch.Tensor]) -> Hashable:
+    """Return the state of the global generators, in order to detect whether code samples random numbers.
+
+    A GPU's generator counts only if ``params`` are there, because Adam initializes CUDA even in a step on the CPU.
+    """
+    of_gpu = [torch.cuda.get_rng_state()] if any(p.is_cuda for p in params) else []
     return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state(), *of_gpu))
 
 
