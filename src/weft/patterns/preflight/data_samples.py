@@ -57,8 +57,8 @@ def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
                 f"{type(task).__name__}.data returns different examples on rank {rank} than on rank 0 ({others} of "
                 f"{compared} compared). Each process builds its own copy of the dataset, and the copies must be "
                 "identical. Sort any sets and directory listings, seed any random generators (such as "
-                "np.random.default_rng()), and do not depend on the current time. To make the order of sets "
-                f"reproducible, set the environment variable {HASH_SEED}={DEFAULT_HASH_SEED}."
+                "np.random.default_rng()), do not sample on a GPU, and do not depend on the current time. To make the "
+                f"order of sets reproducible, set the environment variable {HASH_SEED}={DEFAULT_HASH_SEED}."
             )
         return pair
 

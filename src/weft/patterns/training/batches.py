@@ -59,9 +59,9 @@ class BatchLoader(BatchCollator):
         if self.tensors is None:
             return self.place(self.load(indices), len(indices))
         index = torch.from_numpy(indices)
+        if self.place.device.type != "cpu":  # the dataset may be on the GPU too
+            return self.place([torch.index_select(t, 0, index.to(t.device)) for t in self.tensors], len(indices))
         batch = [torch.index_select(t, 0, index) for t in self.tensors]
-        if self.place.device.type != "cpu":
-            return self.place(batch, len(indices))
         made_of = (len(indices), False)
         for tensor in batch:
             setattr(tensor, EXAMPLE_COUNT_ATTR, made_of)
@@ -174,7 +174,7 @@ def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
             "This partition groups examples by label, but the training set exposes no labels. Give it a `targets` "
             "attribute (one integer per example), or use --partition random."
         )
-    return np.asarray(targets)
+    return np.asarray(targets.cpu() if isinstance(targets, Tensor) else targets)
 
 
 def table_advice(dataset: Any) -> str:
