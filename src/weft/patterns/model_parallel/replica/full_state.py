@@ -23,7 +23,7 @@ from weft.patterns.model_parallel.replica.dtensors import (
 )
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
-from weft.patterns.training.attributes.extra_state import load_extra_state, tensors_of
+from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
@@ -105,7 +105,7 @@ class FullState:
             for name, value in tensors_of(model).items():
                 if not value.is_meta:
                     local(value).copy_(local(distributed_like(state[name], value)))
-        load_extra_state(model, state)
+        load_extra_state(model, place_extra_state(model, state, self.position.device))
 
     def load_optimizer(
         self, optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
