@@ -162,9 +162,9 @@ class Channel:
 class NcclChannel(Channel):
     """A channel that sends GPU tensors with torch's point-to-point operations on the default process group.
 
-    The link carries only their dtypes and shapes, which the receiver needs first. The background thread never touches
-    the GPU. NCCL matches messages by their order and may block a send until it is received, so all ranks must call
-    ``send`` and ``post`` in one global order, across all of their channels.
+    The link carries only their dtypes and shapes, which the receiver needs first, and any CPU tensors. The background
+    thread never touches the GPU. NCCL matches messages by their order and may block a send until it is received, so all
+    ranks must call ``send`` and ``post`` in one global order, across all of their channels.
     """
 
     def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
@@ -174,17 +174,20 @@ class NcclChannel(Channel):
         self._sent = 0  # bytes since the last flush
 
     def send(self, tag: Tag, message: Message) -> None:
-        head = bytearray(msgspec.msgpack.encode(kinds_of(message)))
-        super().send(tag, [torch.frombuffer(head, dtype=torch.uint8)])
+        head = bytearray(msgspec.msgpack.encode([None if t.is_cpu else kinds_of([t])[0] for t in message]))
+        super().send(tag, [torch.frombuffer(head, dtype=torch.uint8), *(t for t in message if t.is_cpu)])
         # The output of a tensor-parallel layer may be a wrapper whose all-reduce is still running.
-        ready = [t.wait() if isinstance(t, AsyncCollectiveTensor) else t for t in message]
+        ready = [t.wait() if isinstance(t, AsyncCollectiveTensor) else t for t in message if not t.is_cpu]
         self._start(dist.isend, tag, [t.detach().contiguous() for t in ready])
-        self._sent += sum(t.nbytes for t in message)
+        self._sent += sum(t.nbytes for t in ready)
 
     def post(self, tag: Tag) -> None:
-        kinds = msgspec.msgpack.decode(super().take(tag)[0].numpy().tobytes())
-        message = [torch.empty(shape, dtype=getattr(torch, name), device="cuda") for name, shape in kinds]
-        self._posted[tag] = message, self._start(dist.irecv, tag, message)
+        head, *on_host = super().take(tag)
+        message = [
+            torch.empty(kind[1], dtype=getattr(torch, kind[0]), device="cuda") if kind else on_host.pop(0)
+            for kind in msgspec.msgpack.decode(head.numpy().tobytes())
+        ]
+        self._posted[tag] = message, self._start(dist.irecv, tag, [t for t in message if not t.is_cpu])
 
     def take(self, tag: Tag) -> Message:
         """Return the message with ``tag``. Call ``post`` first. Only the current stream waits for the transfer."""

@@ -125,8 +125,9 @@ class PipelineExecutor:
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
 
     def take(self, sender: int, tag: Any) -> list[Tensor]:
-        """Return the message ``tag`` from the pipeline rank ``sender``, on this worker's device."""
-        return [t.to(self.staged.device) for t in self.into[sender].take(tag)]
+        """Return the message ``tag`` from the pipeline rank ``sender``. Only NCCL preserves its tensors' devices."""
+        message = (channel := self.into[sender]).take(tag)
+        return [t if isinstance(channel, NcclChannel) else t.to(self.staged.device) for t in message]
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
