@@ -132,6 +132,19 @@ def _read_scalar(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 HANDLERS[aten._local_scalar_dense.default] = _read_scalar
 
 
+def _copy_from_gpu(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Gather a DTensor before it is copied to the CPU, where NCCL could not reach its shards."""
+    (given,) = args
+    if given.is_cuda and kwargs.get("device") == torch.device("cpu"):
+        given = given.redistribute(placements=[Replicate()] * given.device_mesh.ndim)
+    return _as_torch(op, (given,), kwargs)
+
+
+def patch_for_gpus() -> None:
+    """Register the patch that only GPUs need. On CPUs, it would slow down every cast."""
+    HANDLERS[aten._to_copy.default] = _copy_from_gpu
+
+
 # Operations that PyTorch silently gets wrong
 
 

@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.tensor import dtensor_patches  # noqa: F401  (importing it patches DTensor)
+from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
 from weft.patterns.model_parallel.tensor.sequence_parallel import install_sequence_hooks
 
 COLUMN: Final = "column"
@@ -41,6 +41,8 @@ def parallelize_model(
     Args:
         before: An optional callback that receives each module just before the module is split.
     """
+    if mesh.device_type == "cuda":
+        dtensor_patches.patch_for_gpus()
     places: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
         for name, p in module.named_parameters(recurse=False):
