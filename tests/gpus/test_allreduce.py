@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 import time
 from itertools import pairwise
 
@@ -150,3 +152,27 @@ def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers):
     result = weft.run(task, pattern, run_dir=tmp_path / "run", **settings)
     (link,) = json.loads((tmp_path / "run" / "plan.json").read_text())["links"]
     assert result.bytes_sent / result.steps / workers == pytest.approx(link["bytes_per_step"], rel=0.03)
+
+
+FROM_A_THREAD = """
+from concurrent.futures import ThreadPoolExecutor
+import torch
+from weft.comm.torch_distributed import TorchDistLink
+
+link = TorchDistLink(0, 1, "gloo", store=torch.distributed.HashStore(), host="127.0.0.1")
+torch.cuda.set_device(1)
+torch.accelerator.current_stream = lambda device=None, real=torch.accelerator.current_stream: (
+    print(real(device).device) or real(device)
+)
+
+def call(tensor):
+    with link._call("all_reduce", [tensor]):
+        pass
+
+ThreadPoolExecutor().submit(call, torch.ones(1, device="cuda")).result()
+"""
+
+
+@pytest.mark.soak
+def test_a_background_thread_waits_for_its_own_gpu():
+    assert subprocess.check_output([sys.executable, "-c", FROM_A_THREAD], text=True, timeout=100).split() == ["cuda:1"]

@@ -237,8 +237,8 @@ class TorchDistLink(Link):
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[Meta]:
         """Track one collective call. If the call fails, close the link and notify the other ranks."""
         self._check_open(op)
-        if any(t.is_cuda for t in tensors):  # computing that is still queued is not communication time
-            self._wait_for_stream()
+        for device in {t.device for t in tensors if t.is_cuda}:  # queued computing is not communication time
+            self._wait_for_stream(device)
         self._seq += 1
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
@@ -263,10 +263,11 @@ class TorchDistLink(Link):
         if self._closed:
             raise CommError(f"Cannot run {op}, because this process group has been closed.")
 
-    def _wait_for_stream(self) -> None:
+    def _wait_for_stream(self, device: torch.device) -> None:
+        """Wait for the work on ``device``. In a background thread, the current device would be the first GPU."""
         import torch
 
-        self.wait_for_gpu(torch.accelerator.current_stream().record_event())
+        self.wait_for_gpu(torch.accelerator.current_stream(device).record_event())
 
     @contextmanager
     def _guard(self) -> Iterator[None]:
