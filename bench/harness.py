@@ -40,6 +40,18 @@ def ratio(of: Sample, over: Sample) -> Sample:
     return Sample([a / b for a, b in zip(of.values, over.values, strict=True)])
 
 
+def torchrun(workers: int) -> list[str]:
+    """Return the Python arguments that start ``workers`` processes with torchrun on the loopback interface."""
+    return ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", f"--nproc-per-node={workers}"]
+
+
+def python_path() -> str:
+    """Return a PYTHONPATH with which a baseline can import Weft's tasks."""
+    import weft
+
+    return os.pathsep.join(filter(None, [str(Path(weft.__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+
+
 def run(command: Sequence[str], env: dict[str, str] | None = None, timeout_s: float = 600) -> str:
     """Run a command and return its standard output. If it fails, raise an error with the end of its output."""
     done = subprocess.run(

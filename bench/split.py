@@ -48,11 +48,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import PEERS, Sample, machine, peer_python, ratio, run, save
+from harness import PEERS, Sample, machine, peer_python, python_path, ratio, run, save, torchrun
 from msgspec import structs
 from turns import Mark, Program, in_turns
 
-import weft
 from weft.clusters.base import all_reduce_bytes_fn
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
@@ -82,7 +81,7 @@ WAYS = {  # baseline name -> Weft's pattern and options
     "zbv": ("pipeline", "-o", "schedule=zbv"),
 }
 WEFT = (sys.executable, "-m", "weft")
-SOURCE = os.pathsep.join(filter(None, [str(Path(weft.__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+SOURCE = python_path()
 ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE}
 RATE = "100mbit"
 LAYOUTS = {  # name -> workers, pattern
@@ -299,16 +298,7 @@ def weft_program(
 
 
 def torch_program(setup: Setup, way: str, place: Path) -> Program:
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--local-addr",
-        "127.0.0.1",
-        "--nproc-per-node",
-        "2",
-    ]
+    command = [sys.executable, *torchrun(2)]
     command += [str(PEERS / "torch_split.py"), way, "--options", json.dumps(setup.task), "--batch", str(setup.batch)]
     command += ["--steps", str(setup.endless), "--device", setup.device]
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import statistics
 import sys
 import tempfile
@@ -31,16 +30,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import Sample, machine, peer_python, ratio, run, save
+from harness import Sample, machine, peer_python, python_path, ratio, run, save, torchrun
 
-import weft
 from weft.events import read_events
 
 PEER = str(Path(__file__).parent / "peers" / "torch_loop.py")
 SETTINGS = ("copy", "view", "view+static")
 FRAMEWORKS = ("accelerate", "fabric")
 WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # same as the console script
-WEFT_SOURCE = str(Path(weft.__file__).parents[1])  # the baselines import Weft's tasks
 STARTUP_OF = "vs_ddp_digits"
 
 
@@ -176,9 +173,9 @@ def report_steps(case: Case, ours: list[Run], theirs: list[Run], say: Callable[[
 
 
 def report_startup(ours: list[Run], theirs: list[Run], say: Callable[[str], None]) -> float:
-    weft, torchrun = Sample([r.startup_s for r in ours]), Sample([r.startup_s for r in theirs])
-    speedup = ratio(torchrun, weft)
-    say(f"startup_vs_torchrun: Weft {weft.text(1, ' s')}, torchrun {torchrun.text(1, ' s')} to the end of step 1")
+    weft, peer = Sample([r.startup_s for r in ours]), Sample([r.startup_s for r in theirs])
+    speedup = ratio(peer, weft)
+    say(f"startup_vs_torchrun: Weft {weft.text(1, ' s')}, torchrun {peer.text(1, ' s')} to the end of step 1")
     say(f"    torchrun / Weft {speedup.text(digits=3)}")
     return round(speedup.median, 3)
 
@@ -209,22 +206,12 @@ def attached_run(case: Case, warmup: int, steps: int) -> dict[str, float]:
 
 def torch_run(case: Case, settings: Sequence[str], warmup: int, steps: int, number: int) -> Run:
     """Time each setting under torchrun, rotating their order each round. One worker runs the plain loop instead."""
-    launcher = [
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--local-addr",
-        "127.0.0.1",
-        "--nproc-per-node",
-        str(case.workers),
-    ]
-    command = [peer_python(), *(launcher if case.workers > 1 else []), PEER, case.target]
+    command = [peer_python(), *(torchrun(case.workers) if case.workers > 1 else []), PEER, case.target]
     command += ["--options", json.dumps(case.options), "--batch", str(case.batch), "--device", case.device]
     first = number % len(settings)
     command += ["--warmup", str(warmup), "--steps", str(steps), "--settings", *settings[first:], *settings[:first]]
     begun = time.time()
-    path = os.pathsep.join(filter(None, [WEFT_SOURCE, os.environ.get("PYTHONPATH")]))
-    said = json.loads(run(command, env={"OMP_NUM_THREADS": "1", "PYTHONPATH": path}).splitlines()[-1])
+    said = json.loads(run(command, env={"OMP_NUM_THREADS": "1", "PYTHONPATH": python_path()}).splitlines()[-1])
     return Run(said["step_s"], said["first_step_at"] - begun)
 
 

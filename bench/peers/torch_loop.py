@@ -65,12 +65,7 @@ def main() -> None:
     if args.settings == ["attached"]:
         time_attached(task, args.batch, args.warmup, args.steps, device)
         return
-    batches = batches_of(task, args.batch, rank, world)
-    if device.type == "cuda":
-        batches = (
-            tree_map_only(torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), each)
-            for each in batches
-        )
+    batches = batches_of(task, args.batch, rank, world, device)
 
     first_step_at: list[float] = []
     step_s = {}
@@ -168,15 +163,18 @@ def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float
     return statistics.median((b[0] - a[0]) / (b[1] - a[1]) for a, b in pairwise(marks))
 
 
-def batches_of(task: Any, size: int, rank: int, world: int) -> Iterator[Any]:
-    """Yield this rank's batches indefinitely, using the same shuffle on all ranks."""
+def batches_of(task: Any, size: int, rank: int, world: int, device: torch.device) -> Iterator[Any]:
+    """Yield this rank's batches on ``device`` indefinitely, using the same shuffle on all ranks."""
     dataset, _ = task.data()
     fetch = fetcher(task, dataset)
     generator = torch.Generator().manual_seed(0)
     while True:
         order = torch.randperm(len(dataset), generator=generator)[rank::world]
         for start in range(0, len(dataset) // world - size + 1, size):
-            yield fetch(order[start : start + size])
+            batch = fetch(order[start : start + size])
+            if device.type == "cuda":
+                batch = tree_map_only(torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), batch)
+            yield batch
 
 
 def fetcher(task: Any, dataset: Any) -> Callable[[torch.Tensor], Any]:

@@ -15,7 +15,7 @@ import json
 import os
 import time
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -94,19 +94,13 @@ def device_of(model: nn.Module) -> torch.device:
     return next(model.parameters()).device
 
 
-def batches_on(model: nn.Module, task: CodeLM, size: int, rank: int, world: int) -> Iterator[list[Tensor]]:
-    device = device_of(model)
-    for batch in batches_of(task, size, rank, world):
-        yield batch if device.type == "cpu" else [t.pin_memory().to(device, non_blocking=True) for t in batch]
-
-
 def sharded(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step:
     world, rank = dist.get_world_size(), dist.get_rank()
     mesh = init_device_mesh(device_of(model).type, (world,))
     for block in model.blocks:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    batches = batches_on(model, task, batch // world, rank, world)
+    batches = batches_of(task, batch // world, rank, world, device_of(model))
     return training(task, model, [list(model.parameters())], lambda: next(batches), total, 1 / world)
 
 
@@ -124,7 +118,7 @@ def tensor(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step
         parallelize_module(block, mesh, plan, src_data_rank=None)
         block.heads //= world
         block.forward = types.MethodType(with_own_heads, block)  # type: ignore[method-assign]
-    batches = batches_on(model, task, batch, 0, 1)
+    batches = batches_of(task, batch, 0, 1, device_of(model))
     cut = [p for p in model.parameters() if isinstance(p, DTensor)]
     rest = [p for p in model.parameters() if not isinstance(p, DTensor)]  # AdamW cannot mix DTensors and tensors
     return training(task, model, [cut, rest], lambda: next(batches), total, 1.0 if rank == 0 else 0.0)
@@ -212,7 +206,7 @@ def pipeline(task: CodeLM, model: ByteTransformer, args: argparse.Namespace, tot
         model.head.weight = nn.Parameter(embed.detach().clone())
     params = list(dict.fromkeys(p for module in modules.values() for p in module.parameters()))
     optimizer, rates = optimizing(task, [params], total)
-    batches = batches_on(model, task, args.batch, 0, 1)
+    batches = batches_of(task, args.batch, 0, 1, device_of(model))
 
     def step() -> float | None:
         windows = next(batches)[0].long()

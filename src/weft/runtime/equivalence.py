@@ -41,6 +41,7 @@ from weft.patterns.training.rng_state import (
     host_rng_state,
     optimizer_step_rng,
     preserve_host_rng,
+    random_state,
     seed_everything,
     seed_torch,
     set_host_rng_state,
@@ -210,9 +211,9 @@ class ReferenceLoop:
         """
         self._clear_gradients()
         self._begin(0)
-        before = random_state()
+        before = random_state(self.params.values())
         loss, _ = self._backward(np.concatenate(self.shares), weighted=False)
-        return loss, any(not torch.equal(a, b) for a, b in zip(before, random_state(), strict=True))
+        return loss, random_state(self.params.values()) != before
 
     def run_local_batches(self) -> float:
         """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""
@@ -299,12 +300,6 @@ class ReferenceLoop:
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
-
-
-def random_state() -> list[Tensor]:
-    """Return the states of all global generators, including CUDA's."""
-    on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
-    return [torch.get_rng_state(), host_rng_state(), *on_gpu]
 
 
 def squared_norm(tensor: Tensor) -> float:

@@ -62,7 +62,9 @@ class AgentSession(Session):
         keeps_copy: Whether another host keeps a copy of each run.
     """
 
-    shares_stdin, keeps_copy, _is_aborted = False, True, False
+    shares_stdin = False
+    keeps_copy = True
+    _is_aborted = False
 
     def __init__(self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None) -> None:
         self.nodes: list[Node] = []

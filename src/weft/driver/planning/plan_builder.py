@@ -94,7 +94,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
         MemberPlan(
             role=role.name,
             member=m,
-            device=facts.device if role.name == "worker" else "cpu",
+            device=facts.device if role.uses_gpu else "cpu",
             does=role.does,
             examples_per_step=examples[m] if m < len(examples) else 0,
             memory=memory
