@@ -54,7 +54,7 @@ DEVICE_ATTR = "_weft_device"
 
 
 class _Device:
-    """The descriptor of ``Task.device``. Unlike a property, it gives way to an instance attribute of the same name."""
+    """The descriptor of ``Task.device``. Unlike a property, an instance attribute of the same name overrides it."""
 
     def __get__(self, task: Task | None, owner: type | None = None) -> Any:
         if task is None:  # a dataclass would otherwise take this object as the default of its own field

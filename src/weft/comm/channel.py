@@ -65,7 +65,7 @@ class Channel:
         self._begin(number, number)
 
     def post(self, tag: Tag) -> None:
-        """Start receiving the message with ``tag``, if the background thread does not do that by itself."""
+        """Start receiving the message with ``tag``. This is a no-op unless the channel uses NCCL."""
 
     def take(self, tag: Tag) -> Message:
         """Wait for the message with ``tag`` and return it. Call ``expect`` first."""
@@ -220,7 +220,7 @@ class NcclChannel(Channel):
         return works
 
     def _release(self) -> bool:
-        """Forget the oldest transfer if it has ended, and return whether it had."""
+        """Remove the oldest transfer if it has completed. Return True if one was removed."""
         if not self._in_flight or not all(work.is_completed() for work in self._in_flight[0][2]):
             return False
         for work in self._in_flight.popleft()[2]:

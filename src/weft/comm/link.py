@@ -98,7 +98,7 @@ class GpuQueue(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Forget the all-reduces in progress."""
+        """Release the handles of pending all-reduces."""
 
 
 class Link(ABC):

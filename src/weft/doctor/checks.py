@@ -36,7 +36,7 @@ STEPS, EXAMPLES_PER_WORKER = 3, 8
 COMPUTES_ON = "computes on "  # what the task prints before its device
 MAX_WORKERS = 1024  # the slots of a host that is examined alone
 MAX_DETAIL = 500  # characters
-#: The patterns that still do their real work with a single worker, and therefore run on a single GPU.
+#: The patterns that can be checked with one worker, and therefore on a single GPU.
 WORK_ALONE = ("allreduce", "localsgd", "ps", "federated")
 
 REPORT = "If the checks above passed, this is probably a bug in Weft, so please report it with this table."

@@ -1,4 +1,4 @@
-"""The entry points of the temporary processes that examine a machine. Each may crash or hang without harm."""
+"""The entry points of the temporary processes that examine a machine. A crash or hang fails only one check."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ class ShardedTraining(Synchronous):
             self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._before_load)))
 
     def _admit(self, link: Link, nbytes: int) -> bool:
-        """Make the checks of ``LockstepLink`` before a collective on NCCL. Return False if the step is skipped."""
+        """Run the checks of ``LockstepLink`` before an NCCL collective. Return False if the step is skipped."""
         sizes = self.lockstep.agree(Call.PARTS, nbytes)
         if not self.lockstep.skipping and len(set(sizes)) > 1:
             raise different_parts(self.lockstep)

@@ -83,7 +83,7 @@ def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]
 def random_state(params: Iterable[torch.Tensor]) -> Hashable:
     """Return the state of the global generators, in order to detect whether code samples random numbers.
 
-    A GPU's generator counts only if ``params`` are there, because Adam initializes CUDA even in a step on the CPU.
+    The CUDA generator is included only if ``params`` are on a GPU, because Adam initializes CUDA even for CPU tensors.
     """
     of_gpu = [torch.cuda.get_rng_state()] if any(p.is_cuda for p in params) else []
     return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state(), *of_gpu))
