@@ -35,6 +35,19 @@ class Wide(Regression):
         return nn.Sequential(*(layer for a, b in pairwise(sizes) for layer in (nn.Linear(a, b), nn.Tanh())))
 
 
+class OnlySparse(Odd):
+    """A model without dense gradients, and therefore without buckets."""
+
+    def model(self):
+        return nn.Embedding(12, 4, sparse=True)
+
+    def loss(self, model, batch):
+        return (model(batch["token"]) - batch["x"]).pow(2).mean()
+
+    def num_examples(self, batch):
+        return len(batch["x"])
+
+
 class Normalized(Regression):
     def model(self):
         return nn.Sequential(nn.Linear(6, 600), nn.BatchNorm1d(600), nn.Tanh(), nn.Linear(600, 1))
@@ -49,6 +62,7 @@ class Normalized(Regression):
         pytest.param(Regression(), AllReduce(), {"workers": 1}, id="one-worker"),
         pytest.param(Regression(), AllReduce(), {"balance": "auto"}, id="balanced"),
         pytest.param(Wide(), AllReduce(), {"steps": 2}, id="buckets"),
+        pytest.param(OnlySparse(), AllReduce(), {}, id="no-buckets"),
     ],
 )
 def test_equals_one_process(tmp_path, task, pattern, settings):

@@ -41,7 +41,8 @@ class BucketBuffers(FlatBuffers):
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
         names = list(params)
-        parts = split_buckets([self.views[name].nbytes for name in names], bucket_bytes)
+        # If all gradients are sparse, an empty last bucket still carries the losses and stop flags.
+        parts = split_buckets([self.views[name].nbytes for name in names], bucket_bytes) or [range(0)]
         self.bucket_of = {names[k]: number for number, part in enumerate(parts) for k in part}
         self.sizes = [len(part) for part in parts]
         self.buckets = [self._slices([self.views[names[k]] for k in part]) for part in parts]
