@@ -15,8 +15,9 @@ from tests.support.tiers import rest_full
 from torch import Tensor
 
 from weft.codecs.base import Codec, Keys
-from weft.codecs.error_feedback import ErrorFeedback, Momentum, MomentumCorrection, RunningMomentum
+from weft.codecs.error_feedback import ErrorFeedback, MomentumCorrection
 from weft.codecs.factory import build, build_codec
+from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.powersgd import PowerSgd, orthonormalise_
 from weft.codecs.quantize import Int8, Qsgd, Sign
 from weft.codecs.sparsify import RandomBlocks, RandomK, TopK, largest, where_true
@@ -30,6 +31,14 @@ SPECS = [
 #: Empty, one element, whole blocks, and several pieces with a partial last block.
 SIZES = [0, 1, 4096, 300_007]
 SIZES_AND_DTYPES = [*((numel, torch.float32) for numel in SIZES), (65_537, torch.float64)]
+
+
+pytestmark = pytest.mark.usefixtures("plain_codecs")  # fused/test_codecs.py compares the kernels with these
+
+
+@pytest.fixture
+def plain_codecs(monkeypatch):
+    monkeypatch.setenv("WEFT_FUSED_CODECS", "0")
 
 
 def segments_of(numel: int) -> list[tuple[str, torch.Size]]:

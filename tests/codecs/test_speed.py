@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from weft.codecs import benchmark
-from weft.codecs.error_feedback import Momentum
 from weft.codecs.factory import build_codec
+from weft.codecs.momentum import Momentum
 from weft.codecs.spec import parse
 
 SEGMENTS = [("a", torch.Size((64, 32))), ("b", torch.Size((100, 30)))]

@@ -114,6 +114,10 @@ class Codec(ABC):
         to ``x`` before compression and then overwritten with the new compression error.
         """
         payload = self.encode(x, keys) if residual is None else self.encode_with_feedback(x, residual, keys)
+        yield from self.send(payload, x, keys)
+
+    def send(self, payload: Tensor, x: Tensor, keys: Keys) -> Exchanging:
+        """Exchange ``payload``, and overwrite ``x`` with the decoded sum over all ranks."""
         if self.linear:
             yield Sum([payload])
             self.decode(payload, x, keys)
@@ -137,6 +141,51 @@ class Codec(ABC):
                 f"The {self.name} codec is stateless, but the checkpoint holds the state entries {sorted(state)} for "
                 "it."
             )
+
+
+class GatheredCodec(Codec):
+    """A codec whose payloads are all-gathered. Subclasses implement ``_encode`` and ``_decode``."""
+
+    def __init__(self) -> None:
+        self._scratch = Scratch()
+
+    def payload(self, x: Tensor) -> Tensor:
+        """Return the reusable buffer for the payload of ``x``."""
+        return self._scratch("payload", self.nbytes(len(x), x.element_size()), torch.uint8, x.device)
+
+    def check_size(self, payload: Tensor, x: Tensor) -> None:
+        """Raise ValueError if ``payload`` cannot be the payload of a tensor like ``x``."""
+        if len(payload) != (nbytes := self.nbytes(len(x), x.element_size())):
+            raise ValueError(
+                f"The {self.name} payload for {len(x)} elements must have {nbytes} bytes, but it has {len(payload)}."
+            )
+
+    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+        return self._encode(x, None, keys)
+
+    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
+        return self._encode(residual, x, keys)
+
+    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+        self._decode(out, [payload], float(alpha), clear=False)
+
+    def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
+        self._decode(out, [payload], 1.0, clear=True)
+
+    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
+        self._decode(out, payloads, 1.0, clear=True)
+
+    @abstractmethod
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+        """Encode ``x`` and return the payload.
+
+        For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and
+        ``x`` is overwritten with the compression error.
+        """
+
+    @abstractmethod
+    def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
+        """Add ``alpha`` times each decoded payload to ``out``. With ``clear``, overwrite ``out`` with their sum."""
 
 
 class Scratch:

@@ -12,8 +12,9 @@ from typing import NamedTuple
 import torch
 
 from weft.codecs.base import Gather, Keys, Segments
-from weft.codecs.error_feedback import CodecWrapper, Momentum
+from weft.codecs.error_feedback import CodecWrapper
 from weft.codecs.factory import build
+from weft.codecs.momentum import Momentum
 from weft.codecs.spec import parse
 
 MAX_ARRIVALS = 4  # payloads to decode in a measurement; each further one costs the same

@@ -7,13 +7,13 @@ its own accumulated error, called the residual.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, Exchanging, Keys, Segments
+from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.sparsify import Sparsifier
 
 
@@ -74,7 +74,10 @@ class ErrorFeedback(CodecWrapper):
     def exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
         self._warm_up()
         self.exchanges += 1
-        yield from self.codec.exchange(x, keys, world, self.residual)
+        yield from self._exchange(x, keys, world)
+
+    def _exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+        return self.codec.exchange(x, keys, world, self.residual)
 
     def _warm_up(self) -> None:
         self.codec.warm_up(min(1.0, self.exchanges / self.warmup) if self.warmup else 1.0)
@@ -101,56 +104,21 @@ class ErrorFeedback(CodecWrapper):
             fill(self.residual, self.segments, own["residual"], "the residual")
 
 
-@dataclass(frozen=True)
-class Momentum:
-    """The settings of an optimizer's momentum.
-
-    Attributes:
-        factor: Decay factor, such as SGD's ``momentum`` or Adam's ``beta1``.
-        is_mean: True for Adam's bias-corrected moving average of the gradients, and False for SGD's decaying sum.
-    """
-
-    factor: float
-    is_mean: bool = False
-
-
-class RunningMomentum:
-    """A momentum buffer. Calling it updates the buffer with ``x`` and overwrites ``x`` with the momentum."""
-
-    def __init__(self, momentum: Momentum, like: Tensor) -> None:
-        self.momentum, self.velocity, self.steps = momentum, torch.zeros_like(like), 0
-
-    def __call__(self, x: Tensor) -> None:
-        m = self.momentum
-        self.steps += 1
-        self.velocity.mul_(m.factor).add_(x, alpha=1 - m.factor if m.is_mean else 1.0)
-        torch.mul(self.velocity, 1 / (1 - m.factor**self.steps) if m.is_mean else 1.0, out=x)
-
-
 class MomentumCorrection(ErrorFeedback):
     """Error feedback with momentum applied on each rank before compression, rather than in the optimizer.
 
     This keeps delayed gradients from being amplified by the optimizer's momentum when they finally arrive. It is the
-    momentum correction of Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any codec. With the
-    sign codec, it resembles 1-bit Adam (Tang et al. 2021) without the frozen variance.
-
-    With a sparsifying codec, sending an element that had a nonzero residual also resets its momentum (momentum factor
-    masking). Rounding to fp16 leaves a residual too, so nearly all elements sent as fp16 are reset, as in the paper.
+    momentum correction of Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any sparsifier.
     """
 
-    def __init__(self, codec: Codec, momentum: Momentum, warmup: int, segments: Segments, like: Tensor) -> None:
+    codec: Sparsifier
+
+    def __init__(self, codec: Sparsifier, momentum: Momentum, warmup: int, segments: Segments, like: Tensor) -> None:
         super().__init__(codec, segments, like, warmup)
         self.momentum = RunningMomentum(momentum, like)
 
-    def exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
-        self.momentum(x)
-        if not isinstance(self.codec, Sparsifier):
-            yield from super().exchange(x, keys, world)
-            return
-        waited = self.residual != 0
-        before = self.residual + x
-        yield from super().exchange(x, keys, world)
-        self.momentum.velocity.masked_fill_(waited.logical_and_(self.residual != before), 0.0)
+    def _exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+        return self.codec.send(self.codec.encode_with_momentum(x, self.residual, self.momentum, keys), x, keys)
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"steps": self.momentum.steps}

@@ -5,11 +5,12 @@ from __future__ import annotations
 from torch import Tensor
 
 from weft.codecs.base import Codec, Segments
-from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, Momentum, MomentumCorrection
+from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, MomentumCorrection
+from weft.codecs.fused.codecs import FusedInt8, FusedQsgd, FusedSign, FusedTopK
 from weft.codecs.half_precision import Cast
+from weft.codecs.momentum import Momentum
 from weft.codecs.powersgd import PowerSgd
-from weft.codecs.quantize import Int8, Qsgd, Sign
-from weft.codecs.sparsify import RandomBlocks, RandomK, TopK
+from weft.codecs.sparsify import RandomBlocks, RandomK, Sparsifier
 from weft.codecs.spec import CODECS, Spec
 from weft.errors import UnknownName
 
@@ -20,15 +21,15 @@ def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
         case "bf16" | "fp16":
             return Cast(spec.name)
         case "int8":
-            return Int8()
+            return FusedInt8()
         case "qsgd":
-            return Qsgd(a["levels"])
+            return FusedQsgd(a["levels"])
         case "sign":
-            return Sign(segments)
+            return FusedSign(segments)
         case "topk":
-            return TopK(a["ratio"], full=a["values"] == "full")
+            return FusedTopK(a["ratio"], full=a["values"] == "full")
         case "dgc":
-            return TopK(a["ratio"])
+            return FusedTopK(a["ratio"])
         case "randomk":
             return RandomK(a["ratio"])
         case "blocks":
@@ -52,5 +53,6 @@ def build(
     if not codec.biased:
         return CodecWrapper(codec)
     if momentum is not None and spec.takes_momentum:
+        assert isinstance(codec, Sparsifier)
         return MomentumCorrection(codec, momentum, warmup, segments, like)
     return ErrorFeedback(codec, segments, like, warmup)

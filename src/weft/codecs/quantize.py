@@ -15,14 +15,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys, Scratch, Segments
+from weft.codecs.base import Codec, GatheredCodec, Keys, Segments
 
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
 MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
 BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class Blocks(Codec):
+class Blocks(GatheredCodec):
     """The base class of block quantizers. Subclasses implement ``_quantize`` and ``_levels`` for one chunk.
 
     A payload holds one float32 scale per ``block`` elements, followed by ``bits`` bits per element. Chunks end on block
@@ -30,8 +30,8 @@ class Blocks(Codec):
     """
 
     def __init__(self, block: int, bits: int) -> None:
+        super().__init__()
         self.block, self.bits = block, bits
-        self.scratch = Scratch()
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         return 4 * self.num_blocks(numel) + -(-numel * self.bits // 8)
@@ -39,17 +39,10 @@ class Blocks(Codec):
     def num_blocks(self, numel: int) -> int:
         return -(-numel // self.block)
 
-    def payload(self, numel: int, device: torch.device) -> Tensor:
-        return self.scratch("payload", self.nbytes(numel), torch.uint8, device)
-
-    def parts(self, payload: Tensor, numel: int) -> tuple[Tensor, Tensor]:
+    def parts(self, payload: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return views of the payload's float32 scales (num_blocks,) and uint8 codes."""
-        at = 4 * self.num_blocks(numel)
-        if len(payload) != self.nbytes(numel):
-            raise ValueError(
-                f"The {self.name} payload for {numel} elements must have {self.nbytes(numel)} bytes, but it has "
-                f"{len(payload)}."
-            )
+        self.check_size(payload, x)
+        at = 4 * self.num_blocks(len(x))
         return payload[:at].view(torch.float32), payload[at:]
 
     def pieces(self, numel: int) -> Iterator[tuple[slice, slice, int]]:
@@ -65,25 +58,14 @@ class Blocks(Codec):
             yield slice(whole, numel), slice(whole // self.block, whole // self.block + 1), numel - whole
 
     def work(self, x: Tensor) -> Tensor:
-        return self.scratch("work", min(len(x), max(PIECE, self.block)), x.dtype, x.device)
+        return self._scratch("work", min(len(x), max(PIECE, self.block)), x.dtype, x.device)
 
     def codes_of(self, codes: Tensor, values: slice) -> Tensor:
         return codes[values.start * self.bits // 8 : -(-values.stop * self.bits // 8)]
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        return self._encode(x, None, keys)
-
-    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
-        return self._encode(residual, x, keys)
-
     def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
-        """Encode ``x`` and return the payload.
-
-        For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and
-        ``x`` is overwritten with the compression error.
-        """
-        payload, work = self.payload(len(x), x.device), self.work(x)
-        scales, codes = self.parts(payload, len(x))
+        payload, work = self.payload(x), self.work(x)
+        scales, codes = self.parts(payload, x)
         noise = self._noise(keys, x.device)
         for values, blocks, width in self.pieces(len(x)):
             given, now = x[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
@@ -95,29 +77,16 @@ class Blocks(Codec):
                 given.sub_(now.mul_(scales[blocks, None]))
         return payload
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        self._decode(out, [payload], alpha)
-
-    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
-        self._decode(out, payloads, None)
-
-    def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
-        self._decode(out, [payload], None)
-
-    def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float | None) -> None:
-        """Decode ``payloads`` and add ``alpha`` times their sum to ``out``.
-
-        If ``alpha`` is None, overwrite ``out`` with the sum instead.
-        """
-        work, parts = self.work(out), [self.parts(payload, len(out)) for payload in payloads]
+    def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
+        work, parts = self.work(out), [self.parts(payload, out) for payload in payloads]
         for values, blocks, width in self.pieces(len(out)):
             total, now = out[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
             for k, (scales, codes) in enumerate(parts):
-                into = total if alpha is None and k == 0 else now
+                into = total if clear and k == 0 else now
                 self._levels(self.codes_of(codes, values), into)
                 into.mul_(scales[blocks, None])
                 if into is now:
-                    total.add_(now, alpha=1.0 if alpha is None else alpha)
+                    total.add_(now, alpha=alpha)
 
     def _noise(self, keys: Keys, device: torch.device) -> Noise | None:
         return None
@@ -207,7 +176,7 @@ class Qsgd(Blocks):
         norm = torch.linalg.vector_norm(given, dim=1)
         torch.div(norm, self.levels, out=scales)
         torch.mul(given, (self.levels / norm).nan_to_num_(posinf=0.0)[:, None], out=now)
-        noise.add_to(now, self.scratch("noise", now.numel(), now.dtype, now.device).view(now.shape))
+        noise.add_to(now, self._scratch("noise", now.numel(), now.dtype, now.device).view(now.shape))
         now.round_().clamp_(-self.levels, self.levels)
         if self.bits == 8:
             codes.view(torch.int8).view(now.shape).copy_(now)
@@ -274,7 +243,7 @@ class Part(NamedTuple):
             )
 
 
-class Sign(Codec):
+class Sign(GatheredCodec):
     """A codec that sends each element's sign (Seide et al. 2014), and a scale for each row and column.
 
     Magnitudes are approximated as in Adafactor (Shazeer & Stern 2018), by ``row_sum * column_sum / total_sum`` of the
@@ -288,36 +257,43 @@ class Sign(Codec):
     name = "sign"
 
     def __init__(self, segments: Segments) -> None:
+        super().__init__()
         self.tables: list[MatrixLayout] = []
         self.numel = 0
         for _, shape in segments:
             if shape.numel():
                 self.tables.append(MatrixLayout.of(shape, self.numel))
             self.numel += shape.numel()
-        self.scratch = Scratch()
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         if numel != self.numel:
             raise ValueError(f"The sign codec was built for {self.numel} elements, but got {numel}.")
         return sum(2 * (t.row_factors + t.column_factors) + -(-t.numel // 8) for t in self.tables)
 
-    def _parts(self, x: Tensor, payload: Tensor) -> Iterator[Part]:
-        if len(payload) != self.nbytes(len(x)):
-            raise ValueError(
-                f"The sign payload for {len(x)} elements must have {self.nbytes(len(x))} bytes, but it has "
-                f"{len(payload)}."
-            )
-        at, end = 0, 2 * sum(t.row_factors + t.column_factors for t in self.tables)
-        factors, codes = payload[:end].view(torch.bfloat16), payload[end:]
+    def _split(self, payload: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
+        """Return views of the payload's bfloat16 scales and sign bits."""
+        self.check_size(payload, x)
+        end = 2 * sum(t.row_factors + t.column_factors for t in self.tables)
+        return payload[:end].view(torch.bfloat16), payload[end:]
+
+    def _sections(self) -> Iterator[tuple[slice, slice, slice]]:
+        """Yield the slices of each matrix's row scales, column scales and sign bits in the views from ``_split``."""
         at = begin = 0
         for t in self.tables:
             middle, stop, end = at + t.row_factors, at + t.row_factors + t.column_factors, begin - (-t.numel // 8)
-            values = x[t.start : t.start + t.numel].view(t.rows, t.columns)
-            yield Part(values, factors[at:middle], factors[middle:stop], codes[begin:end])
+            yield slice(at, middle), slice(middle, stop), slice(begin, end)
             at, begin = stop, end
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        payload = self.scratch("payload", self.nbytes(len(x)), torch.uint8, x.device)
+    def _parts(self, x: Tensor, payload: Tensor) -> Iterator[Part]:
+        factors, codes = self._split(payload, x)
+        for t, (rows, columns, signs) in zip(self.tables, self._sections(), strict=True):
+            values = x[t.start : t.start + t.numel].view(t.rows, t.columns)
+            yield Part(values, factors[rows], factors[columns], codes[signs])
+
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+        if plus is not None:
+            return Codec.encode_with_feedback(self, plus, x, keys)
+        payload = self.payload(x)
         for part in self._parts(x, payload):
             rows, columns = part.values.new_zeros(len(part.values)), part.values.new_zeros(part.values.shape[1])
             for place, values, codes in part.pieces():
@@ -327,9 +303,8 @@ class Sign(Codec):
                     columns += size.sum(0)
                 pack_signs(values.reshape(-1), codes)
             total = rows.sum()
-            total = torch.where(total == 0, 1.0, total)
             if len(part.columns):
-                part.columns.copy_(columns.mul_(len(columns) / total))
+                part.columns.copy_(columns.mul_(len(columns) / torch.where(total == 0, 1.0, total)))
             if len(part.rows) < len(rows):
                 rows = total[None] / len(rows)
             elif len(part.columns):
@@ -346,10 +321,12 @@ class Sign(Codec):
         return rows.dot(found) / torch.where(norm == 0, 1.0, norm)
 
     def _work(self, values: Tensor) -> Tensor:
-        return self.scratch("work", values.numel(), values.dtype, values.device).view(values.shape)
+        return self._scratch("work", values.numel(), values.dtype, values.device).view(values.shape)
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        for part in self._parts(out, payload):
+    def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
+        if clear:
+            out.zero_()
+        for part in (part for payload in payloads for part in self._parts(out, payload)):
             rows, columns = part.rows.to(out.dtype)[:, None], part.columns.to(out.dtype)
             for place, values, codes in part.pieces():
                 signs = self._work(values)

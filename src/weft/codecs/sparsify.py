@@ -7,22 +7,25 @@ values alone.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys, Scratch
+from weft.codecs.base import Codec, GatheredCodec, Keys, Scratch
+from weft.codecs.momentum import RunningMomentum
 from weft.codecs.spec import warmup_value
 
 BLOCK = 1 << 16  # an offset within a block fits in 16 bits
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its masks stay in the cache
-SAMPLE = 100_000  # magnitudes sampled to estimate the threshold
+SAMPLED_HITS = 400  # expected number of top-k elements in the sample from which the threshold is estimated
 SLACK = 1.15  # aim for this many times k candidates above the threshold
 
 Array = np.ndarray[Any, Any]
 Indices = np.ndarray[Any, np.dtype[np.int64]]
+Scan = Callable[[Array, float, Array | None], tuple[Indices, Array]]
 
 
 def num_kept(ratio: float, numel: int) -> int:
@@ -42,8 +45,27 @@ class Sparsifier(Codec):
     def warm_up(self, done: float) -> None:
         self.ratio = warmup_value(1.0, self.final_ratio, done)
 
+    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: Keys) -> Tensor:
+        """Update ``momentum`` with ``x``, and encode the result with error feedback. ``x`` may be overwritten.
 
-class TopK(Sparsifier):
+        Sending an element that had a nonzero residual also resets its momentum (momentum factor masking). Rounding to
+        fp16 leaves a residual too, so nearly all elements sent as fp16 are reset, as in Lin et al. 2018.
+        """
+        was_delayed = self._add_momentum(x, residual, momentum)
+        payload = self.encode(x.copy_(residual), keys)
+        self.add_to(residual, payload, keys, alpha=-1.0)
+        momentum.velocity.masked_fill_(was_delayed.logical_and_(residual != x), 0.0)
+        return payload
+
+    def _add_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum) -> Tensor:
+        """Update ``momentum`` with ``x`` and add it to ``residual``. Return where ``residual`` was nonzero before."""
+        was_delayed = residual.bool()
+        momentum(x)
+        residual.add_(x)
+        return was_delayed
+
+
+class TopK(Sparsifier, GatheredCodec):
     """A codec that sends the ceil(ratio * numel) elements of largest magnitude (Aji & Heafield 2017; Lin et al. 2018).
 
     Each element takes a 2-byte offset within its block of 65,536, plus its value as scaled fp16. If ``full`` is True,
@@ -74,63 +96,79 @@ class TopK(Sparsifier):
 
         The scale is an empty tensor if the values are sent in full precision.
         """
-        lengths = self._lengths(len(out), out.element_size())
-        if len(payload) != sum(lengths):
-            raise ValueError(
-                f"The topk payload for {len(out)} elements must have {sum(lengths)} bytes, but it has {len(payload)}."
-            )
-        values, counts, scale, offsets = payload.split(lengths)
+        self.check_size(payload, out)
+        values, counts, scale, offsets = payload.split(self._lengths(len(out), out.element_size()))
         k = num_kept(self.ratio, len(out))
         dtype = out.dtype if self.full else torch.float16
         return values.view(dtype)[:k], counts.view(torch.int32), scale.view(torch.float32), offsets.view(torch.int16)
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        return self._encode(x, None)
+    def _checked_parts(self, payload: Tensor, out: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+        """Split a received payload, and raise ValueError unless all of its indices are within ``out``."""
+        _, counts, _, offsets = parts = self._parts(payload, out)
+        sizes = counts.tolist()
+        if min(sizes, default=0) < 0:
+            raise ValueError(f"The topk payload declares a block with {min(sizes)} entries.")
+        if sum(sizes) != len(offsets):
+            raise ValueError(f"The topk payload declares {sum(sizes)} entries, but holds {len(offsets)}.")
+        if sizes and sizes[-1]:
+            last = (len(sizes) - 1) * BLOCK + int((offsets[-sizes[-1] :].int() & (BLOCK - 1)).max())
+            if last >= len(out):
+                raise ValueError(
+                    f"The topk payload contains the index {last}, which is out of range for {len(out)} elements."
+                )
+        return parts
 
-    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
-        return self._encode(residual, x)
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+        if not len(x):
+            return self.payload(x)
+        chosen, large = self._select(x, plus)
+        payload, errors = self._pack(x, chosen, large)
+        if plus is not None:
+            x.scatter_(0, chosen, errors)
+        return payload
 
-    def _encode(self, x: Tensor, plus: Tensor | None) -> Tensor:
-        """Encode ``x`` and return the payload.
+    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: Keys) -> Tensor:
+        was_delayed = self._add_momentum(x, residual, momentum)
+        chosen, large = self._select(residual, None)
+        payload, errors = self._pack(residual, chosen, large)
+        residual.scatter_(0, chosen, errors)
+        momentum.velocity.index_fill_(0, chosen[was_delayed.index_select(0, chosen) & (errors != large)], 0.0)
+        return payload
 
-        For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and
-        ``x`` is overwritten with the compression error.
-        """
-        payload = self._scratch("payload", self.nbytes(len(x), x.element_size()), torch.uint8, x.device)
-        values, counts, scale, offsets = self._parts(payload, x)
-        if not len(values):
-            return payload
+    def _select(self, x: Tensor, plus: Tensor | None) -> tuple[Tensor, Tensor]:
+        """Add ``plus`` to ``x``, and return the ascending indices and the values of the elements to send."""
+        k = num_kept(self.ratio, len(x))
         if x.is_cpu:
-            where, found = largest(x.numpy(), len(values), None if plus is None else plus.numpy())
-            chosen, large = torch.from_numpy(where), torch.from_numpy(found)
-        else:
-            chosen = _largest_on_device(x if plus is None else x.add_(plus), len(values))
-            large = x[chosen]
+            where, found = largest(x.numpy(), k, None if plus is None else plus.numpy(), self._above)
+            return torch.from_numpy(where), torch.from_numpy(found)
+        chosen = _largest_on_device(x if plus is None else x.add_(plus), k)
+        return chosen, x[chosen]
+
+    def _above(self, x: Array, threshold: float, plus: Array | None) -> tuple[Indices, Array]:
+        return above(x, threshold, plus)
+
+    def _pack(self, x: Tensor, chosen: Tensor, large: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the payload for the values ``large`` at the indices ``chosen``, and their rounding errors."""
+        payload = self.payload(x)
+        values, counts, scale, offsets = self._parts(payload, x)
         if self.full:
             values.copy_(large)
         else:
-            large = large.to(wide(x.dtype))
-            values.copy_(large.div_(scale.copy_(fitting_scale(large))))
+            widened = large.to(wide(x.dtype))
+            values.copy_(widened / scale.copy_(fitting_scale(widened)))
         ends = torch.searchsorted(chosen, torch.arange(1, len(counts) + 1, device=x.device) * BLOCK)
         counts.copy_(torch.diff(ends, prepend=ends.new_zeros(1)))
-        offsets.copy_(chosen & (BLOCK - 1))  # large offsets wrap to negative int16 with the same bits
-        if plus is not None:
-            x[chosen] -= scaled(values, scale, x.dtype)
-        return payload
+        offsets.copy_(chosen)  # keeps the low 16 bits
+        return payload, large - scaled(values, scale, x.dtype)
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        values, counts, scale, offsets = self._parts(payload, out)
-        if int(counts.sum()) != len(offsets):
-            raise ValueError(f"The topk payload declares {int(counts.sum())} entries, but holds {len(offsets)}.")
-        starts = torch.arange(len(counts), device=out.device) * BLOCK
-        chosen = torch.repeat_interleave(starts, counts.long(), output_size=len(offsets)) + (
-            offsets.long() & (BLOCK - 1)
-        )
-        if len(chosen) and int(chosen[-1]) >= len(out):
-            raise ValueError(
-                f"The topk payload contains the index {int(chosen[-1])}, which is out of range for {len(out)} elements."
-            )
-        out.index_add_(0, chosen, scaled(values, scale, out.dtype), alpha=alpha)
+    def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
+        if clear:
+            out.zero_()
+        for payload in payloads:
+            values, counts, scale, offsets = self._checked_parts(payload, out)
+            starts = torch.arange(len(counts), device=out.device) * BLOCK
+            chosen = torch.repeat_interleave(starts, counts.long(), output_size=len(offsets))
+            out.index_add_(0, chosen + (offsets.long() & (BLOCK - 1)), scaled(values, scale, out.dtype), alpha=alpha)
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
@@ -151,37 +189,7 @@ def fitting_scale(values: Tensor) -> Tensor:
 
 def scaled(values: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
     """Cast ``values`` to ``dtype`` and multiply them by ``scale``. An empty ``scale`` means no scaling."""
-    return values.to(wide(dtype)).mul_(scale).to(dtype) if len(scale) else values.to(dtype)
-
-
-def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array]:
-    """Return the indices, in ascending order, and the values of the ``k`` elements of ``x`` with the largest magnitude.
-
-    If ``plus`` is given, it is first added to ``x`` in place. For speed, only the elements above a threshold estimated
-    from a sample are ranked.
-    """
-    n = len(x)
-    every = slice(None, None, max(1, n // SAMPLE))
-    sample = np.abs(x[every] if plus is None else x[every] + plus[every])
-    wanted = min(len(sample) - 1, int(SLACK * k / n * len(sample)) + 3)
-    threshold = np.partition(sample, len(sample) - 1 - wanted)[len(sample) - 1 - wanted]
-    chosen, values = above(x, threshold, plus)
-    while len(chosen) < k:
-        if not threshold > 0 or k == n:  # fewer than k elements are nonzero, or all are needed
-            chosen, values = np.arange(n), x.copy()
-            break
-        threshold *= 0.5
-        chosen, values = above(x, threshold)
-    if len(chosen) > k:
-        sizes = np.abs(values)
-        sizes[np.isnan(sizes)] = np.inf
-        least = np.partition(sizes, len(sizes) - k)[len(sizes) - k]
-        keep = sizes >= least
-        ties = np.flatnonzero(sizes == least)
-        keep[ties[len(ties) - (np.count_nonzero(keep) - k) :]] = False
-        kept = np.flatnonzero(keep)
-        chosen, values = chosen[kept], values[kept]
-    return chosen, values
+    return values.to(wide(dtype)).mul_(scale).to(dtype) if scale.numel() else values.to(dtype)
 
 
 def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indices, Array]:
@@ -203,6 +211,39 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
         found += start
         chosen.append(found)
     return np.concatenate(chosen), np.concatenate(values)
+
+
+def largest(x: Array, k: int, plus: Array | None = None, scan: Scan = above) -> tuple[Indices, Array]:
+    """Return the indices, in ascending order, and the values of the ``k`` elements of ``x`` with the largest magnitude.
+
+    If ``plus`` is given, it is first added to ``x`` in place. For speed, only the elements above a threshold estimated
+    from a sample are ranked. ``scan`` finds these elements. Ties go to the lower index.
+    """
+    n = len(x)
+    every = slice(None, None, k // SAMPLED_HITS | 1)  # an even stride would skip most columns of a typical matrix
+    sample = np.abs(x[every] if plus is None else x[every] + plus[every])
+    wanted = int(SLACK * k / n * len(sample)) + 3
+    while True:
+        rank = len(sample) - 1 - wanted
+        threshold = np.partition(sample, rank)[rank] if rank >= 0 else 0.0
+        chosen, values = scan(x, threshold, plus)
+        if len(chosen) >= k or threshold == 0:
+            break
+        wanted, plus = 4 * wanted, None
+    if len(chosen) < k:  # fewer than k elements are nonzero, so add the first zeros
+        head = np.flatnonzero(x[:k] == 0)[k - len(chosen) - 1] + 1
+        chosen = np.concatenate([np.arange(head), chosen[np.searchsorted(chosen, head) :]])
+        values = x[chosen]
+    if len(chosen) > k:
+        sizes = np.abs(values)
+        sizes[np.isnan(sizes)] = np.inf
+        least = np.partition(sizes, len(sizes) - k)[len(sizes) - k]
+        keep = sizes >= least
+        ties = np.flatnonzero(sizes == least)
+        keep[ties[len(ties) - (np.count_nonzero(keep) - k) :]] = False
+        kept = np.flatnonzero(keep)
+        chosen, values = chosen[kept], values[kept]
+    return chosen, values
 
 
 def where_true(mask: np.ndarray[Any, np.dtype[np.bool_]]) -> Indices:

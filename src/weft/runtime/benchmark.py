@@ -13,7 +13,7 @@ import torch
 
 from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
-from weft.codecs.error_feedback import Momentum
+from weft.codecs.momentum import Momentum
 from weft.codecs.selection import ExchangeOption, LinkRow
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.comm import link_benchmark

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.aggregate.combine import Combine
-from weft.codecs.error_feedback import Momentum, RunningMomentum
+from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.comm.link import Link
 from weft.config import COMMON_PART, part_of
 from weft.errors import TaskError

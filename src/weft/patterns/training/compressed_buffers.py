@@ -10,8 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from weft.codecs.base import Codec, Exchanging, Gather, Keys, Sum
-from weft.codecs.error_feedback import CodecWrapper, Momentum, MomentumCorrection, RunningMomentum, by_name
+from weft.codecs.error_feedback import CodecWrapper, MomentumCorrection, by_name
 from weft.codecs.factory import build, build_codec
+from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.link import Link
 from weft.config import COMMON_PART, part_of
