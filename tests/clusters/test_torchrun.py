@@ -204,7 +204,7 @@ def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
 def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     with hosts(2, rate="100mbit") as pair:
         command = ["-m", "weft", *weft_run(tmp_path / "run", "--json", "--insecure")]
-        out, err = ended_well(on_two_hosts(pair, command))
+        out, err = ended_well(on_two_hosts(pair, command, "--rdzv-id", "none"))  # torchrun's default
     printed = [text for text in out if text.strip()]  # either host may get rank 0
     assert len(printed) == 1, "only rank 0 prints"
     assert json.loads(printed[0].splitlines()[-1])["world"] == 2

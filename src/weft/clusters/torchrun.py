@@ -102,7 +102,8 @@ class Launched:
         place = self.place
         if not place.agent_store:
             return "127.0.0.1" if place.on_one_host else place.master_addr, place.master_port
-        store = {"host": place.master_addr, "port": place.master_port, "prefix": f"weft/{place.job}"}
+        # Without --rdzv-id, place.job differs between hosts, so it cannot be the prefix.
+        store = {"host": place.master_addr, "port": place.master_port, "prefix": f"weft/{os.environ[MARK]}"}
         ask = WorkerCall(session, lambda output: print(output.text, end="", file=sys.stderr))
         ended = ask(f"{__name__}:use_store", {"store": store | {"deadline_s": deadline_s}, "address": own})
         if ended.failed:
