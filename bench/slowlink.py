@@ -169,6 +169,7 @@ def start(
     for rank, host in enumerate(members):
         launcher = ["-m", "torch.distributed.run", "--nnodes", str(len(members)), "--nproc-per-node", "1"]
         launcher += ["--node-rank", str(rank), "--master-addr", members[0].address, "--master-port", str(PORT)]
+        launcher += ["--rdzv-id", "slowlink"]
         if ours:
             command = [
                 sys.executable,

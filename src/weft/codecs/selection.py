@@ -26,9 +26,15 @@ class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
     encode_s: float = 0.0  # includes error feedback
     decode_s: float = 0.0  # for all received payloads
     arrivals: int = 1  # payloads that each worker decodes: one sum, or one per worker
+    overlap_share: float = 0.0  # fraction of the transfer time that the backward pass can hide
+    overlap_s: float = 0.0  # the most time that it can hide
 
     def seconds(self, speed: LinkSpeed) -> float:
         return self.rounds * speed.latency_s + self.bytes_sent / speed.bytes_per_s + self.encode_s + self.decode_s
+
+    def exposed_s(self, speed: LinkSpeed) -> float:
+        """Return the time that the exchange adds to a step, which excludes transfers during the backward pass."""
+        return self.seconds(speed) - min(self.overlap_s, self.overlap_share * self.bytes_sent / speed.bytes_per_s)
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -89,7 +95,7 @@ def choose(
     """
     best = whole
     for way in ways:
-        if between_s + best.seconds(speed) >= MIN_GAIN * (between_s + way.seconds(speed)):
+        if between_s + best.exposed_s(speed) >= MIN_GAIN * (between_s + way.exposed_s(speed)):
             best = way
     begin = (
         f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "

@@ -1,6 +1,6 @@
-"""All-reduces that run in order on a background thread, so that they overlap with compute.
+"""Collectives that run in order on a background thread, so that they overlap with compute.
 
-A link may be used by only one thread at a time. The background thread owns the link from a step's first ``all_reduce``
+A link may be used by only one thread at a time. The background thread owns the link from a step's first collective
 until ``join``, and exits after that.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from weft.comm.link import Link
@@ -27,14 +27,14 @@ class OverlappedTime(NamedTuple):
 
 
 class AsyncAllReduce:
-    """A queue that runs one rank's all-reduces in a background thread.
+    """A queue that runs one rank's all-reduces and all-gathers in a background thread.
 
     All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
     """
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self._queue: queue.SimpleQueue[Sequence[torch.Tensor] | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         self._dropped = False
@@ -42,13 +42,22 @@ class AsyncAllReduce:
 
     def all_reduce(self, buffers: Sequence[torch.Tensor]) -> None:
         """Queue a sum over all ranks. Any error is raised by ``join``."""
+        self._put(lambda: self.link.all_reduce(buffers))
+
+    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Queue an all-gather, and return a list that holds the tensors of all ranks after ``join``."""
+        gathered: list[torch.Tensor] = []
+        self._put(lambda: gathered.extend(self.link.all_gather(tensor)))
+        return gathered
+
+    def _put(self, call: Callable[[], None]) -> None:
         if self._thread is None:
             traffic = self.link.traffic
             self._before = (traffic.busy_s, traffic.wait_s)
             self._carried_s = 0.0
             self._thread = threading.Thread(target=self._run_queue, name=SECOND_THREAD, daemon=True)
             self._thread.start()
-        self._queue.put(buffers)
+        self._queue.put(call)
 
     def join(self) -> OverlappedTime:
         """Wait for all queued all-reduces, and return how much of their time overlapped with the caller's work.
@@ -79,12 +88,12 @@ class AsyncAllReduce:
         return True
 
     def _run_queue(self) -> None:
-        while (buffers := self._queue.get()) is not None:
+        while (call := self._queue.get()) is not None:
             if self._error is not None or self._dropped:
                 continue
             begin = time.monotonic()
             try:
-                self.link.all_reduce(buffers)
+                call()
             except BaseException as error:  # re-raised in the caller's thread
                 self._error = error
             self._carried_s += time.monotonic() - begin

@@ -78,7 +78,7 @@ class Posted(NamedTuple):
 
 
 class GpuQueue(ABC):
-    """All-reduces of GPU tensors for which the host does not wait.
+    """Collectives on GPU tensors for which the host does not wait.
 
     The calls are not compared between ranks, so make an ordinary call on the link before ``join``. That call reports a
     rank that is missing or out of step.
@@ -89,8 +89,12 @@ class GpuQueue(ABC):
         """Start an all-reduce after the work that is on the current stream. Do not use the buffers until ``join``."""
 
     @abstractmethod
+    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Start an all-gather of equally long flat tensors, and return a list that holds them after ``join``."""
+
+    @abstractmethod
     def join(self) -> None:
-        """Make the current stream wait for the all-reduces."""
+        """Make the current stream wait for the collectives."""
 
     @abstractmethod
     def wait(self, event: torch.Event) -> None:

@@ -131,6 +131,10 @@ class CostModel(Aspect[P_co], ABC):
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return 1.0
 
+    def overlap(self, facts: Facts, config: Config, transport: str) -> tuple[float, float]:
+        """Return the fraction of an exchange that is sent during compute, and the seconds that are available for it."""
+        return 0.0, 0.0
+
     def step_time(
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:

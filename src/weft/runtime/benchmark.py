@@ -6,6 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,7 +16,7 @@ from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.momentum import Momentum
 from weft.codecs.selection import ExchangeOption, LinkRow
-from weft.codecs.spec import NONE, is_compressed, parse
+from weft.codecs.spec import NONE, is_compressed
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
@@ -26,7 +27,7 @@ from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.context import SafePoint
 from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
-from weft.patterns.training.compressed_buffers import bytes_per_exchange
+from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.devices import choose_device, gpu_uuid, worker_device
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 
@@ -59,11 +60,14 @@ def measure(seat: ProcessHandle) -> None:
                     seat.send({"link": row(pair, found)})
             world.barrier()
         say(f"all {config.workers} workers at once")
+        wall_s, cpu_s = time.perf_counter(), time.process_time()
         found = link_benchmark.measure(world, effort, device)
+        cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
+        link_load = min(1.0, cores / config.threads) if device.type == "cpu" else 0.0
         ways = []
         for compress in order.codecs:
             say(compress)
-            ways.append(measure_codec(compress, order, world, device))
+            ways.append(measure_codec(compress, order, world, device, link_load))
         if rank == 0:
             seat.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
@@ -160,10 +164,13 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
     )
 
 
-def measure_codec(compress: str, order: MeasureRequest, link: Link, device: torch.device) -> ExchangeOption:
+def measure_codec(
+    compress: str, order: MeasureRequest, link: Link, device: torch.device, link_load: float
+) -> ExchangeOption:
     """Measure the encoding time, decoding time and traffic of one exchange with the codec ``compress``.
 
-    The traffic is the average that the plan predicts, which includes any warm-up steps.
+    The traffic is the average that the plan predicts, which includes any warm-up steps. ``link_load`` is the fraction
+    of a worker's cores that a transfer occupies. That part of the transfer time cannot be hidden behind compute.
     """
     config, facts, world = order.config, order.facts, order.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
@@ -173,11 +180,15 @@ def measure_codec(compress: str, order: MeasureRequest, link: Link, device: torc
 
     planned = pattern.costs.traffic(facts, config, bytes_for, order.transport)[-1]
     bytes_sent = planned.bytes_per_step / pattern.costs.exchanges_per_step(facts, config)
+    overlap_share, overlap_s = (
+        each * (1 - link_load) for each in pattern.costs.overlap(facts, config, order.transport)
+    )
+    option = partial(
+        ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
+    )
     large = compressed_shapes(facts)
     if compress == NONE or not large:
-        return ExchangeOption(
-            compress=compress, bytes_sent=bytes_sent, rounds=rounds(order, [sum(facts.gradient_bytes.values())])
-        )
+        return option(rounds=rounds(order, [sum(facts.gradient_bytes.values())]))
     segments = benchmark.sample_segments(large, MAX_NUMEL[order.thorough])
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
 
@@ -196,11 +207,9 @@ def measure_codec(compress: str, order: MeasureRequest, link: Link, device: torc
         budget_s=BUDGET_S[order.thorough],
         agree=agree,
     )
-    sums, gathered = bytes_per_exchange(facts, parse(compress), 0)
+    sums, gathered = CompressionPlan(compress, facts).collectives()
     arrivals = world if took.gathers else 1
-    return ExchangeOption(
-        compress=compress,
-        bytes_sent=bytes_sent,
+    return option(
         rounds=rounds(order, sums, len(gathered)),
         encode_s=agree(took.encode_s) * share,
         decode_s=agree(took.decode_s) * share * arrivals,

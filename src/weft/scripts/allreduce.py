@@ -29,7 +29,7 @@ def gradient_exchange(replica: ScriptModel, facts: Facts, why_not_overlapped: st
     """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
     pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
     if not (why := pattern.why_not_overlapped(facts, config, link.transport) or why_not_overlapped):
-        return OverlappedAllReduce(replica, link, pattern.bucket_bytes(config, facts.device))
+        return OverlappedAllReduce(replica, link, pattern.compress)
     if pattern.overlap == "on":
         raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
     return GradientAllReduce(replica, link, compress=pattern.compress)

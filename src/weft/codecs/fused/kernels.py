@@ -89,7 +89,7 @@ def encode_qsgd(x: Array, block: int, num_levels: int, bias: int, state: Array, 
         for i in range(len(values)):
             level = np.rint(values[i] * inverse + real(noise[i]) * real(2.0**-16))
             level = level if level > -top else -top  # also replaces NaN, which the scale still carries
-            levels[i] = np.int32(level if level < top else top) + bias
+            levels[i] = np.int32((level if level < top else top) + real(bias))
         if bias:
             unpacked[len(values)] = 0
             pairs = codes[start // 2 : stop // 2]

@@ -1,4 +1,4 @@
-"""All-reduces that NCCL runs in the background while the host and the GPU go on computing."""
+"""Collectives that NCCL runs in the background while the host and the GPU go on computing."""
 
 from __future__ import annotations
 
@@ -52,6 +52,17 @@ class StreamQueue(GpuQueue):
                 self._traffic.bytes_sent += ring_all_reduce_bytes(sent.nbytes, self._world)
                 self._traffic.messages += 1
                 self._queued.append(self._groups.all_reduce(sent, op))
+
+    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        parts: list[torch.Tensor] = []
+        gathered = tensor.new_empty(self._world, len(tensor))
+        with self._guard():
+            self._traffic.bytes_sent += (self._world - 1) * tensor.nbytes
+            self._traffic.messages += 1
+            self._queued.append(self._groups.all_gather(gathered.view(-1), tensor))
+        # Copies are aligned, so their bytes can be viewed as any dtype.
+        self._copy_back.callback(lambda: parts.extend(part.clone() for part in gathered))
+        return parts
 
     def join(self) -> None:
         with self._guard(), self._copy_back:

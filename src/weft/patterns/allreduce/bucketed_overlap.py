@@ -6,21 +6,25 @@ its gradients are ready and all earlier buckets have been sent. Gradients that t
 sent as zeros after the backward pass. The last bucket is never overlapped, and it carries the losses, weights and stop
 flags.
 
-On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it.
+On CPUs, a thread sends the buckets. On GPUs, NCCL's stream does, and the host never waits for it. A codec encodes a
+bucket within the backward pass and decodes it afterward, so only communication runs in the background.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
+from weft.codecs.base import Exchanging, Sum
+from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
-from weft.cost import split_buckets
 from weft.errors import TaskError
+from weft.patterns.allreduce.buckets import assign_buckets
+from weft.patterns.training.compressed_buffers import CompressedBuffers
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
@@ -28,41 +32,33 @@ from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
 
 
-class BucketBuffers(FlatBuffers):
-    """Flat buffers that all-reduce each bucket in the background as soon as its gradients are ready.
+class BucketSender:
+    """Gradient hooks that start each bucket's exchange in the background as soon as its gradients are ready.
 
-    Call ``watch`` before the last backward pass of a step.
+    Call ``watch`` before the last backward pass of a step, and ``finish`` after it.
     """
 
-    def __init__(self, params: Mapping[str, nn.Parameter], link: Link, bucket_bytes: int) -> None:
-        super().__init__(params, link)
+    def __init__(self, flat: FlatBuffers, replica: WorkerModel, link: Link) -> None:
+        self.flat, self.replica, self.link = flat, replica, link
         self.background = link.queue or AsyncAllReduce(link)
         self.hidden = OverlappedTime(0.0, 0.0)  # time that the latest exchange spent in the background
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
-        names = list(params)
-        # If all gradients are sparse, an empty last bucket still carries the losses and stop flags.
-        parts = split_buckets([self.views[name].nbytes for name in names], bucket_bytes) or [range(0)]
-        self.bucket_of = {names[k]: number for number, part in enumerate(parts) for k in part}
-        self.sizes = [len(part) for part in parts]
-        self.buckets = [self._slices([self.views[names[k]] for k in part]) for part in parts]
+        self.bucket_of = {name: number for number, names in enumerate(flat.buckets) for name in names}
         self.num_sent = 0  # number of buckets sent in this step
-        for name, p in params.items():
-            p.register_post_accumulate_grad_hook(partial(self._on_gradient, name))
-
-    def _slices(self, views: Sequence[Tensor]) -> list[Tensor]:
-        """Return one contiguous slice per dtype that covers the adjacent ``views``."""
-        slices = []
-        for buffer in self.buffers:
-            if own := [v for v in views if v.dtype == buffer.dtype]:
-                start = min(v.storage_offset() for v in own) - buffer.storage_offset()
-                slices.append(buffer[start : start + sum(v.numel() for v in own)])
-        return slices
+        self.started: list[tuple[Exchanging, list[Tensor] | None]] = []
+        # Reentrant checkpointing can accumulate a gradient several times in one pass. The first pass therefore sends
+        # nothing early, and finds out how many buckets are safe to send.
+        self.is_first_pass, self.num_early = True, len(flat.buckets) - 1
+        for name in flat.views:
+            replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name))
 
     def watch(self) -> None:
-        self.watching, self.num_sent = True, 0
+        if self.started:  # the previous pass failed, and its buffers may still be in use
+            self.background.join()
+        self.watching, self.num_sent, self.started = True, 0, []
         self.arrived.clear()
-        self.missing = list(self.sizes)
+        self.missing = [len(names) for names in self.flat.buckets]
 
     def _on_gradient(self, name: str, p: Tensor) -> None:
         """Copy a gradient that autograd has finished accumulating, and send any buckets that are now complete."""
@@ -73,60 +69,73 @@ class BucketBuffers(FlatBuffers):
             self.watching = False
             raise TaskError(
                 f"The gradient of {name} was accumulated again after it had been sent to the other workers. This "
-                "happens with reentrant activation checkpointing. Use -o overlap=off, or checkpoint with "
-                "use_reentrant=False."
+                "happens with reentrant activation checkpointing if the graph changes between steps. Use -o "
+                "overlap=off, or checkpoint with use_reentrant=False."
             )
-        self.views[name].copy_(p.grad)
+        self.flat.views[name].copy_(p.grad.detach())
         if name in self.arrived:
+            self.num_early = min(self.num_early, number)
             return
         self.arrived.add(name)
         self.missing[number] -= 1
-        while self.num_sent < len(self.buckets) - 1 and not self.missing[self.num_sent]:
+        while not self.is_first_pass and self.num_sent < self.num_early and not self.missing[self.num_sent]:
             self._send_next_bucket()
 
     def _send_next_bucket(self) -> None:
-        self.background.all_reduce(self.buckets[self.num_sent])
+        for exchanging in self.flat.exchanges(self.num_sent, self.replica.step):
+            answer = None
+            if isinstance(request := next(exchanging), Sum):
+                self.background.all_reduce(request.buffers)
+            else:
+                answer = self.background.all_gather(request.payload)
+            self.started.append((exchanging, answer))
         self.num_sent += 1
 
-    def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
+    def finish(self, beside: Sequence[Tensor]) -> None:
+        """Send the remaining buckets and the tensors ``beside``, and wait for all sums."""
         self.watching = False
-        while self.num_sent < len(self.buckets) - 1:
+        self.is_first_pass &= not self.arrived
+        while self.num_sent < len(self.flat.buckets) - 1:
             self._send_next_bucket()
         if isinstance(self.background, AsyncAllReduce):
             self.hidden = self.background.join()
-            link.all_reduce([*self.buckets[-1], *beside])
+            self.flat.finish(self.link, beside, self.replica.step, self.started)
         else:
-            self._send_next_bucket()
+            if not (compresses := isinstance(self.flat, CompressedBuffers)):
+                self._send_next_bucket()
             self.background.all_reduce([t for t in beside if not t.is_cpu])
-            link.all_reduce([t for t in beside if t.is_cpu])
+            self.link.all_reduce([t for t in beside if t.is_cpu])
             self.background.join()
-        self.num_sent = 0
+            if compresses:
+                self.flat.finish(self.link, [], self.replica.step, self.started)
+        self.num_sent, self.started = 0, []
         self.arrived.clear()
 
 
 class OverlappedAllReduce(GradientAllReduce):
     """A ``GradientAllReduce`` that starts during the backward pass.
 
-    The result is the same, except that the summation order may differ with more than two ranks.
+    The summation order may differ with more than two ranks, and a codec compresses each bucket separately.
     """
 
-    flat: BucketBuffers
+    flat: FlatBuffers
 
-    def __init__(self, replica: WorkerModel, link: Link, bucket_bytes: int) -> None:
-        self.bucket_bytes = bucket_bytes
-        super().__init__(replica, link)
-        replica.before_last_backward = self.flat.watch
+    def __init__(self, replica: WorkerModel, link: Link, compress: str = NONE) -> None:
+        dense = {n: p for n, p in replica.params.items() if n not in replica.sparse}
+        self.buckets = assign_buckets(dense, replica.ctx.facts, replica.ctx.config, compress)
+        super().__init__(replica, link, compress=compress)
+        self.sender = BucketSender(self.flat, replica, link)
+        replica.before_last_backward = self.sender.watch
         if link.queue is not None and isinstance(replica, Replica):
             replica.background_groups = [WORLD]  # the host's exchange overlaps with the GPU's backward pass
 
-    def _make_buffers(self) -> BucketBuffers:
-        dense = {n: p for n, p in self.replica.params.items() if n not in self.replica.sparse}
-        return BucketBuffers(dense, self.link, self.bucket_bytes)
+    def _exchange(self, beside: list[Tensor]) -> None:
+        self.sender.finish(beside)
 
     @torch.no_grad()
     def gradients(self, update: Update) -> Update:
         joined = super().gradients(update)
-        report, hidden = self.replica.report, self.flat.hidden
+        report, hidden = self.replica.report, self.sender.hidden
         if self.link.queue is not None and (exposed_s := self.replica.gpu_exchange_s) is not None:
             report.wait_s = min(exposed_s, report.skew_s)
             report.exchange_s = exposed_s - report.wait_s
@@ -140,8 +149,8 @@ class OverlappedAllReduce(GradientAllReduce):
             self.link.wait_for_gpu(torch.accelerator.current_stream().record_event())
 
     def _to_copy(self, name: str) -> bool:
-        return name not in self.flat.arrived
+        return name not in self.sender.arrived
 
     def close(self) -> None:
-        self.flat.watching = False
-        self.flat.background.close()
+        self.sender.watching = False
+        self.sender.background.close()

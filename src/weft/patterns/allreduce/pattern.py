@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
-from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, ring_all_reduce_bytes, split_buckets
+from weft.cost import all_gather_bytes, ring_all_reduce_bytes
 from weft.errors import ConfigError, Incompatible
+from weft.patterns.allreduce.buckets import assign_buckets
 from weft.patterns.aspects import (
     HELD_BACK,
     Capabilities,
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 
 SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
 OVERLAP_TRANSPORTS = ("gloo", "tcp", "nccl")  # transports that can send during the backward pass
-GPU_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
+BACKWARD_SHARE = 2 / 3  # the backward pass takes about twice as long as the forward pass
 #: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
 SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
     "shared_step": {"local": "--link shm", "inprocess": "--cluster local"},
@@ -220,11 +221,9 @@ class AllReduce(Pattern):
             return "it gains nothing within a host, where the workers have no spare cores"
         if transport not in OVERLAP_TRANSPORTS:
             return f"link {transport!r} cannot be used during the backward pass"
-        if self.compress != NONE:
-            return f"compress={self.compress} leaves little communication to hide"
         if self.combine.robust:
             return f"combine={self.combine.rule} needs complete gradients"
-        if self.overlap == "on" or transport == "nccl":
+        if self.overlap == "on" or (transport == "nccl" and self.compress == NONE):
             return ""
         if not facts.between_hosts:
             return "all workers run on one host, where it gains nothing"
@@ -234,18 +233,10 @@ class AllReduce(Pattern):
         """Return a copy with ``shared_step`` and ``overlap`` turned off."""
         return replace(self, shared_step="off", overlap="off")
 
-    def bucket_bytes(self, config: Config, device: str = "cpu") -> int:
-        if device == "cuda":
-            return GPU_BUCKET_BYTES
-        found = config.measured  # saved with the run, so a resumed run uses the same buckets
-        known = found is not None and found.bytes_per_s > 0
-        speed = LinkSpeed(found.latency_s, found.bytes_per_s) if found is not None and known else GIGABIT
-        return bucket_bytes(config.workers, speed)
-
-    def buckets(self, facts: Facts, config: Config) -> list[int]:
-        """Return the size of each bucket in bytes, in sending order."""
-        sizes = [p.nbytes for p in facts.params if p.trainable and not p.sparse]
-        return [sum(sizes[k] for k in part) for part in split_buckets(sizes, self.bucket_bytes(config, facts.device))]
+    def buckets(self, facts: Facts, config: Config) -> list[list[str]]:
+        """Return the parameter names of each bucket, in sending order."""
+        dense = {p.name: p for p in facts.params if p.trainable and not p.sparse}
+        return assign_buckets(dense, facts, config, self.compress)
 
     def group_traffic(
         self,
@@ -254,12 +245,11 @@ class AllReduce(Pattern):
         bytes_for: Callable[[int, int], int],
         transport: str,
         steps: int = 0,
-        early: Sequence[int] | None = None,
+        buckets: Sequence[Sequence[str]] = (),
     ) -> LinkPlan | None:
         """Predict the all-reduce traffic per step in a group of ``workers`` workers, or return None for one worker.
 
-        ``early`` lists the sizes in bytes of the gradient buckets that are sent separately during the backward pass.
-        It is None without overlap.
+        ``buckets`` has the parameter names of each bucket. It is empty without overlap.
         """
         if workers == 1:
             return None
@@ -271,16 +261,19 @@ class AllReduce(Pattern):
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
             what += f", all-gathered and combined by {self.combine}"
-        elif self.compress == NONE and transport == "nccl" and early is not None:
+        elif self.compress == NONE and transport == "nccl" and buckets:
             nbytes = ring_all_reduce_bytes(sum(gradients.values()) + running - integers, workers) + bytes_for(
                 tail, workers
             )
         elif self.compress == NONE:
-            nbytes = sum(bytes_for(n, workers) for n in early or ())
-            nbytes += bytes_for(sum(gradients.values()) - sum(early or ()) + running - integers + tail, workers)
+            sizes = {p.name: p.nbytes for p in facts.params}
+            early = [sum(sizes[name] for name in names) for names in buckets[:-1]]
+            nbytes = sum(bytes_for(n, workers) for n in early)
+            nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
             beside = running - integers + tail
-            nbytes = CompressionPlan(self.compress, facts).bytes_sent(beside, workers, bytes_for, transport, steps)
+            plan = CompressionPlan(self.compress, facts)
+            nbytes = plan.bytes_sent(beside, workers, bytes_for, transport, steps, buckets)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
@@ -376,10 +369,17 @@ class AllReduceCosts(CostModel[AllReduce]):
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
-        early = None if pattern.why_not_overlapped(facts, config, transport) else pattern.buckets(facts, config)[:-1]
+        buckets = () if pattern.why_not_overlapped(facts, config, transport) else pattern.buckets(facts, config)
         steps = config.total_steps(facts.train_examples)
-        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, early)
+        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets)
         return [plan] if plan else []
+
+    def overlap(self, facts: Facts, config: Config, transport: str) -> tuple[float, float]:
+        if self.pattern.why_not_overlapped(facts, config, transport):
+            return 0.0, 0.0
+        # Assume equal buckets. The last is sent after the backward pass, and none before the first is complete.
+        early = 1 - 1 / len(self.pattern.buckets(facts, config))
+        return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / self.pattern.accumulate
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern

@@ -27,7 +27,7 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     elif not pattern.why_not_shared(facts, link.world, link.transport):
         mean = SharedStepAllReduce(replica, link)
     elif not pattern.why_not_overlapped(facts, config, link.transport):
-        mean = OverlappedAllReduce(replica, link, pattern.bucket_bytes(config, facts.device))
+        mean = OverlappedAllReduce(replica, link, pattern.compress)
     else:
         mean = GradientAllReduce(replica, link, compress=pattern.compress)
     mean.divergence_check = DivergenceCheck(replica, has_copy=not isinstance(mean, SharedStepAllReduce))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from itertools import product
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from weft.codecs.base import Codec, Exchanging, Gather, Keys, Sum
+from weft.codecs.base import Exchanging, Gather, Keys, Sum
 from weft.codecs.error_feedback import CodecWrapper, MomentumCorrection, by_name
-from weft.codecs.factory import build, build_codec
+from weft.codecs.factory import build
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.link import Link
@@ -19,11 +20,10 @@ from weft.config import COMMON_PART, part_of
 from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
-from weft.patterns.training.flat_buffers import FlatBuffers
+from weft.patterns.training.flat_buffers import Buckets, FlatBuffers, Started
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
-    from weft.patterns.facts import Facts
 
 STATE = "compress"
 
@@ -37,6 +37,7 @@ def make_buffers(
     momentum: Momentum | None = None,
     steps: int = 0,
     whole: Collection[str] = (),
+    buckets: Buckets = (),
 ) -> FlatBuffers:
     """Create the flat buffers for ``params``, with compression if it is requested and there are several ranks.
 
@@ -44,10 +45,13 @@ def make_buffers(
         compress: "none", or a codec in the syntax of ``weft.codecs.spec.parse``.
         steps: The length of the run, if the codec should warm up.
         whole: The parameters to leave uncompressed.
+        buckets: The groups of parameters that are sent separately. Each is also compressed separately.
     """
     if compress == NONE or link.world == 1:
-        return FlatBuffers(params, link)
-    return CompressedBuffers(params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole)
+        return FlatBuffers(params, link, buckets=buckets)
+    return CompressedBuffers(
+        params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole, buckets=buckets
+    )
 
 
 def take_momentum(replica: WorkerModel) -> Momentum | None:
@@ -133,11 +137,20 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
     return {"state": states, "param_groups": groups}
 
 
+class Part(NamedTuple):
+    """The tensors of one dtype in one bucket, which are compressed together."""
+
+    bucket: int
+    buffer: int
+    names: list[str]
+    feedback: CodecWrapper
+
+
 class CompressedBuffers(FlatBuffers):
     """Flat buffers whose large tensors are compressed in the all-reduce.
 
     After an exchange, ``state`` returns the same values on all ranks. ``own_state`` returns this rank's error feedback
-    and momentum.
+    and momentum. Both are keyed by buffer and parameter name, so they can be loaded with different buckets.
     """
 
     def __init__(
@@ -150,46 +163,52 @@ class CompressedBuffers(FlatBuffers):
         momentum: Momentum | None,
         steps: int,
         whole: Collection[str] = (),
+        buckets: Buckets = (),
     ) -> None:
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
-        super().__init__(params, link, first=large)
+        super().__init__(params, link, first=large, buckets=buckets)
         self.link, self.seed = link, seed
-        self.feedbacks: list[CodecWrapper] = []
-        for flat in self.buffers[: len({p.dtype for p in large.values()})]:
-            segments = [(n, p.shape) for n, p in large.items() if p.dtype == flat.dtype]
-            self.feedbacks.append(
-                build(
+        self.num_compressed = len({p.dtype for p in large.values()})
+        self.parts: list[Part] = []
+        for (bucket, names), k in product(enumerate(self.buckets), range(self.num_compressed)):
+            if own := [name for name in names if self.places[name][0] == k]:
+                feedback = build(
                     spec,
-                    segments,
-                    flat,
+                    [(name, params[name].shape) for name in own],
+                    self.bucket_slices[bucket][k],
                     seed=key_int(seed, "codec"),
                     momentum=momentum,
                     warmup=spec.warmup(steps),
                 )
-            )
+                self.parts.append(Part(bucket, k, own, feedback))
         #: The uncompressed buffers. Their momentum is applied after the exchange, as the optimizer would apply it.
-        self.whole = self.buffers[len(self.feedbacks) :]
+        self.whole = self.buffers[self.num_compressed :]
         self.moments = [RunningMomentum(momentum, flat) for flat in self.whole] if momentum is not None else []
         self.momentum = momentum
 
-    def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
-        waiting = [*self.whole, *beside]
-        for k, (feedback, flat) in enumerate(zip(self.feedbacks, self.buffers, strict=False)):
-            keys = Keys(key_int(self.seed, "codec", k), number, link.rank)
-            waiting = run_collectives(feedback.exchange(flat, keys, link.world), link, waiting)
-        if waiting:
-            link.all_reduce(waiting)
+    def exchanges(self, bucket: int, number: int) -> list[Exchanging]:
+        """Return the exchanges of a bucket's compressed tensors. All other tensors are sent by ``finish``."""
+        rank, world, slices = self.link.rank, self.link.world, self.bucket_slices[bucket]
+        return [
+            part.feedback.exchange(slices[part.buffer], Keys(key_int(self.seed, "codec", k), number, rank), world)
+            for k, part in enumerate(self.parts)
+            if part.bucket == bucket
+        ]
+
+    def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
+        last = [(exchanging, None) for exchanging in self.exchanges(len(self.buckets) - 1, number)]
+        run_collectives([*started, *last], link, [*self.whole, *beside])
         for moment, flat in zip(self.moments, self.whole, strict=False):
             moment(flat)
 
     def take_back(self, names: Iterable[str]) -> None:
-        for name in set(names) & self.first:
-            for feedback, flat in zip(self.feedbacks, self.buffers, strict=False):
-                if flat.dtype == self.views[name].dtype:
-                    feedback.take_back(name, self.views[name] / self.link.world)
+        skipped = set(names)
+        for part in self.parts:
+            for name in skipped.intersection(part.names):
+                part.feedback.take_back(name, self.views[name] / self.link.world)
 
     def state(self) -> dict[str, Any]:
-        state: dict[str, Any] = {f"{k}": feedback.state_dict() for k, feedback in enumerate(self.feedbacks)}
+        state = merged({f"{part.buffer}": part.feedback.state_dict()} for part in self.parts)
         taken = [self.momentum.factor, self.momentum.is_mean] if self.momentum is not None else None
         steps = self.moments[0].steps if self.moments else 0
         return state | {"momentum": taken, "velocity": self._velocity(), "steps": steps}
@@ -198,7 +217,7 @@ class CompressedBuffers(FlatBuffers):
         """Return the momentum buffers of the uncompressed tensors, by name."""
         if not self.moments:
             return {}
-        flats = [*self.buffers[: len(self.feedbacks)], *(moment.velocity for moment in self.moments)]
+        flats = [*self.buffers[: self.num_compressed], *(moment.velocity for moment in self.moments)]
         return {name: view for name, view in self.by_name(flats).items() if name not in self.first}
 
     def begin_with(self, velocity: Mapping[str, Tensor], steps: int) -> None:
@@ -207,8 +226,8 @@ class CompressedBuffers(FlatBuffers):
         The momentum of compressed tensors is summed over the ranks, so each rank gets ``1 / world`` of it.
         """
         own = self._velocity()
-        for feedback in self.feedbacks:
-            if isinstance(feedback, MomentumCorrection):
+        for part in self.parts:
+            if isinstance(feedback := part.feedback, MomentumCorrection):
                 feedback.momentum.steps = steps
                 own |= by_name(feedback.momentum.velocity, feedback.segments)
         for moment in self.moments:
@@ -217,7 +236,7 @@ class CompressedBuffers(FlatBuffers):
             own[name].copy_(value / self.link.world if name in self.first else value)
 
     def own_state(self) -> dict[str, Any]:
-        return {f"{k}": feedback.own_state_dict() for k, feedback in enumerate(self.feedbacks)}
+        return merged({f"{part.buffer}": part.feedback.own_state_dict()} for part in self.parts)
 
     def load(self, resume: Resume) -> None:
         """Load the codec state from a checkpoint.
@@ -234,33 +253,46 @@ class CompressedBuffers(FlatBuffers):
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Load values that ``state`` and ``own_state`` returned."""
-        for k, feedback in enumerate(self.feedbacks):
-            feedback.load_state_dict(state[f"{k}"], own[f"{k}"])
+        for part in self.parts:
+            others = self.first.difference(part.names)
+            part.feedback.load_state_dict(*(without(saved[f"{part.buffer}"], others) for saved in (state, own)))
         for name, view in self._velocity().items():
             view.copy_(state["velocity"][name])
         for moment in self.moments:
             moment.steps = int(state["steps"])
 
 
-def run_collectives(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
-    """Perform one compressed exchange, by running each collective that the codec's generator ``exchanging`` yields.
+def run_collectives(started: Started, link: Link, beside: Sequence[Tensor]) -> None:
+    """Run exchanges to their end in rounds, with one all-reduce for all the sums of a round.
 
-    ``beside`` holds uncompressed tensors, which are added to the first all-reduce to save a call. If the codec requests
-    no all-reduce, they are returned for the caller to reduce. Otherwise, the returned list is empty.
+    ``beside`` holds uncompressed tensors, which are added to the first all-reduce to save a call.
     """
-    asked = next(exchanging)
-    while True:
-        answer = None
-        if isinstance(asked, Sum):
-            link.all_reduce([*asked.buffers, *beside])
-            beside = []
-        else:
-            assert isinstance(asked, Gather)
-            answer = link.all_gather(asked.payload)
-        try:
-            asked = exchanging.send(answer)
-        except StopIteration:
-            return beside
+    while started or beside:
+        requests = []
+        for exchanging, answer in started:
+            with contextlib.suppress(StopIteration):
+                requests.append((exchanging, exchanging.send(answer)))
+        started = [(each, link.all_gather(r.payload) if isinstance(r, Gather) else None) for each, r in requests]
+        if sums := [*(buffer for _, r in requests if isinstance(r, Sum) for buffer in r.buffers), *beside]:
+            link.all_reduce(sums)
+        beside = ()
+
+
+def merged(states: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merge nested dicts."""
+    result: dict[str, Any] = {}
+    for state in states:
+        for key, value in state.items():
+            result[key] = merged([result.get(key, {}), value]) if isinstance(value, Mapping) else value
+    return result
+
+
+def without(state: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Return a codec's state without the tensors of the parameters ``names``."""
+    return {
+        key: {name: each for name, each in value.items() if name not in names} if isinstance(value, Mapping) else value
+        for key, value in state.items()
+    }
 
 
 def divide_evenly(states: Sequence[Any], world: int) -> Any:
@@ -269,46 +301,3 @@ def divide_evenly(states: Sequence[Any], world: int) -> Any:
     if isinstance(first, Mapping):
         return {key: divide_evenly([state[key] for state in states], world) for key in first}
     return torch.stack(list(states)).sum(0) / world
-
-
-def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
-    """Return the payload size in bytes of each of the codec's collectives, averaged over a run of ``steps`` steps.
-
-    The first ``warmup`` steps compress less, which raises the average.
-    """
-    final = codec.sums(numel, itemsize)
-    if not warmup:
-        return final
-
-    def at(k: int) -> list[int]:
-        codec.warm_up(k / warmup)
-        return codec.sums(numel, itemsize)
-
-    # Integrate the warm-up with the trapezoidal rule, over intervals that grow geometrically.
-    bounds = sorted({*range(min(warmup, 20)), *(round(warmup ** (j / 100)) for j in range(100)), warmup})
-    total = [f * (steps - warmup) for f in final]
-    for begin, end in pairwise(bounds):
-        total = [t + (a + b) * (end - begin) / 2 for t, a, b in zip(total, at(begin), at(end - 1), strict=True)]
-    codec.warm_up(1.0)
-    return [round(t / steps) for t in total]
-
-
-def bytes_per_exchange(facts: Facts, spec: Spec, steps: int) -> tuple[list[int], list[int]]:
-    """Return the payload sizes of one compressed exchange in bytes, as a list of all-reduces and one of all-gathers.
-
-    The first all-reduce includes the uncompressed tensors. Pass the length of the run as ``steps`` to average the sizes
-    over the run, including the codec's warm-up. Pass 0 to get the sizes after the warm-up.
-    """
-    trained = [p for p in facts.params if p.trainable and not p.sparse]
-    large = [p for p in trained if is_compressed(p.shape)]
-    sums: list[int] = [0]
-    gathered: list[int] = []
-    for dtype in dict.fromkeys(p.dtype for p in large):
-        segments = [(p.name, torch.Size(p.shape)) for p in large if p.dtype == dtype]
-        codec = build_codec(spec, segments)
-        numel = sum(shape.numel() for _, shape in segments)
-        itemsize: int = getattr(torch, dtype).itemsize
-        (sums if codec.linear else gathered).extend(mean_bytes(codec, numel, itemsize, steps, spec.warmup(steps)))
-    sums[:2] = [sum(sums[:2])]
-    sums[0] += sum(p.nbytes for p in trained) - sum(p.nbytes for p in large)
-    return sums, gathered

@@ -5,14 +5,16 @@ Torch is imported only when byte counts are requested.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
+from itertools import pairwise, zip_longest
 from typing import TYPE_CHECKING
 
 from weft.codecs.spec import is_compressed, parse
 from weft.cost import all_gather_bytes
 
 if TYPE_CHECKING:
+    from weft.codecs.base import Codec
     from weft.patterns.facts import Facts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
@@ -40,25 +42,56 @@ class CompressionPlan:
     def takes_momentum(self) -> bool:
         return self.of_gradients and self.facts.optimizer.momentum is not None and self.spec.takes_momentum
 
+    def collectives(self, steps: int = 0, buckets: Sequence[Collection[str]] = ()) -> tuple[list[int], list[int]]:
+        """Return the payload sizes of one exchange in bytes, as a list of all-reduces and one of all-gathers.
+
+        The first all-reduce includes the uncompressed tensors.
+
+        Args:
+            steps: The length of the run, to average the sizes over it. With 0, the sizes are those after the warm-up.
+            buckets: The names in each bucket, if all but the last are sent during the backward pass.
+        """
+        import torch
+
+        from weft.codecs.factory import build_codec
+
+        rounds = [sum(self.facts.gradient_bytes.values()) - sum(p.nbytes for p in self.large)]
+        early, gathered = list[int](), list[int]()
+        bucket_of = {name: k for k, names in enumerate(buckets) for name in names}
+        parts: dict[tuple[int, str], list[tuple[str, torch.Size]]] = {}
+        for p in self.large:
+            parts.setdefault((bucket_of.get(p.name, 0), p.dtype), []).append((p.name, torch.Size(p.shape)))
+        for (bucket, dtype), segments in parts.items():
+            codec, numel = build_codec(self.spec, segments), sum(shape.numel() for _, shape in segments)
+            sizes = mean_bytes(codec, numel, getattr(torch, dtype).itemsize, steps, self.spec.warmup(steps))
+            if not codec.linear:
+                gathered += sizes
+                continue
+            if bucket < len(buckets) - 1:
+                early.append(sizes.pop(0))
+            rounds = [a + b for a, b in zip_longest(rounds, sizes, fillvalue=0)]
+        return rounds + early, gathered
+
     def bytes_sent(
-        self, beside: int, workers: int, bytes_for: Callable[[int, int], int], transport: str, steps: int = 0
+        self,
+        beside: int,
+        workers: int,
+        bytes_for: Callable[[int, int], int],
+        transport: str,
+        steps: int = 0,
+        buckets: Sequence[Collection[str]] = (),
     ) -> int:
         """Return the bytes that one worker sends per exchange, averaged over ``steps``.
 
         ``beside`` is the number of additional uncompressed bytes in the first all-reduce.
         """
-        from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
-
-        sums, gathered = bytes_per_exchange(self.facts, self.spec, steps if self.of_gradients else 0)
+        sums, gathered = self.collectives(steps if self.of_gradients else 0, buckets)
         result = sum(bytes_for(n, workers) for n in (sums[0] + beside, *sums[1:]))
         return result + sum(all_gather_bytes(transport, n, workers) for n in gathered)
 
     def payload_bytes(self) -> int:
         """Return the compressed size of all dense trainable tensors, after the warm-up."""
-        from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
-
-        sums, gathered = bytes_per_exchange(self.facts, self.spec, 0)
-        return sum(sums) + sum(gathered)
+        return sum(map(sum, self.collectives()))
 
     def kept_bytes(self) -> int:
         """Return the bytes that a worker holds for error feedback and for momentum applied before compression."""
@@ -92,3 +125,25 @@ class CompressionPlan:
                 f"{optimizer}: {stays}."
             )
         return result
+
+
+def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
+    """Return the payload size in bytes of each of the codec's collectives, averaged over a run of ``steps`` steps.
+
+    The first ``warmup`` steps compress less, which raises the average.
+    """
+    final = codec.sums(numel, itemsize)
+    if not warmup:
+        return final
+
+    def at(k: int) -> list[int]:
+        codec.warm_up(k / warmup)
+        return codec.sums(numel, itemsize)
+
+    # Integrate the warm-up with the trapezoidal rule, over intervals that grow geometrically.
+    bounds = sorted({*range(min(warmup, 20)), *(round(warmup ** (j / 100)) for j in range(100)), warmup})
+    total = [f * (steps - warmup) for f in final]
+    for begin, end in pairwise(bounds):
+        total = [t + (a + b) * (end - begin) / 2 for t, a, b in zip(total, at(begin), at(end - 1), strict=True)]
+    codec.warm_up(1.0)
+    return [round(t / steps) for t in total]

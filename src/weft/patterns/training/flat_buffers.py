@@ -10,8 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from weft.codecs.base import Exchanging, Sum
 from weft.comm.link import Link
 from weft.patterns.context import Resume
+
+Buckets = Sequence[Sequence[str]]  # parameter names, in sending order
+#: Exchanges in progress, each with the result of its latest request.
+Started = Sequence[tuple[Exchanging, Sequence[Tensor] | None]]
 
 
 def flat_buffer(link: Link, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -25,10 +30,13 @@ def flat_buffer(link: Link, numel: int, dtype: torch.dtype, device: torch.device
 class FlatBuffers:
     """One flat buffer per dtype, with a view for each parameter, so that an exchange needs only one call.
 
-    The parameters named in ``first`` get separate buffers, which come before the others.
+    The parameters named in ``first`` get separate buffers, which come before the others. ``buckets`` divides the
+    parameters into consecutive groups. The caller may then start the exchange of all but the last one early.
     """
 
-    def __init__(self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = ()) -> None:
+    def __init__(
+        self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = (), buckets: Buckets = ()
+    ) -> None:
         self.buffers: list[Tensor] = []
         self.views: dict[str, Tensor] = {}
         self.places: dict[str, tuple[int, int]] = {}  # (buffer index, offset) of each parameter
@@ -47,6 +55,16 @@ class FlatBuffers:
                 offset += p.numel()
         self.views = {name: self.views[name] for name in params}  # restore the parameter order
         self.sums = self.buffers  # the tensors that hold the result of an exchange
+        self.buckets = buckets or [list(params)]
+        self.bucket_slices = [self._slices(names) for names in self.buckets]
+
+    def _slices(self, names: Sequence[str]) -> dict[int, Tensor]:
+        """Return the part of each buffer that the consecutive parameters ``names`` cover, by buffer index."""
+        slices = {}
+        for k, buffer in enumerate(self.buffers):
+            if own := [name for name in names if self.places[name][0] == k]:
+                slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
+        return slices
 
     def by_name(self, flats: Sequence[Tensor]) -> dict[str, Tensor]:
         """Return per-parameter views of ``flats``, which must have the same layout as ``buffers``."""
@@ -56,12 +74,24 @@ class FlatBuffers:
             result[name] = flats[k][start : start + view.numel()].view(view.shape)
         return result
 
+    def exchanges(self, bucket: int, number: int) -> list[Exchanging]:
+        """Return the exchanges that sum one bucket over all ranks. The caller performs their requests."""
+
+        def exchange() -> Exchanging:
+            yield Sum(list(self.bucket_slices[bucket].values()))
+
+        return [exchange()]
+
+    def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
+        """Do the rest of ``all_reduce`` after the first request of each early bucket's exchanges has been answered."""
+        link.all_reduce([*self.bucket_slices[-1].values(), *beside])
+
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
         """Sum the buffers over all ranks, together with the extra tensors in ``beside``.
 
         ``number`` is the index of this exchange, which codecs use to seed their random choices.
         """
-        link.all_reduce([*self.buffers, *beside])
+        self.finish(link, beside, number, ())
 
     def take_back(self, names: Iterable[str]) -> None:
         """Add the exchanged values of the parameters ``names`` back to the codec's error feedback.

@@ -29,7 +29,7 @@ from weft.patterns.training.compressed_buffers import (
     take_momentum,
 )
 from weft.patterns.training.exchange import Exchange, WorkerModel, request_flags
-from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
+from weft.patterns.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
 from weft.patterns.update import Dense, Entry, Rows, Update, multiply
 from weft.task import Task
@@ -131,6 +131,8 @@ class GradientAllReduce(Exchange):
     If ``link`` connects only some of the run's workers, ``ranks`` gives their global ranks for error messages.
     """
 
+    buckets: Buckets = ()
+
     def __init__(
         self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE
     ) -> None:
@@ -172,7 +174,9 @@ class GradientAllReduce(Exchange):
         momentum = take_momentum(replica) if compress != NONE and parse(compress).takes_momentum else None
         self.took_momentum = momentum is not None
         steps = replica.ctx.total_steps
-        return make_buffers(dense, self.link, compress, seed=replica.seed, momentum=momentum, steps=steps)
+        return make_buffers(
+            dense, self.link, compress, seed=replica.seed, momentum=momentum, steps=steps, buckets=self.buckets
+        )
 
     def gradients(self, update: Update) -> Update:
         return self._join(update) if self.link.world > 1 else self._rescale_local(update)
