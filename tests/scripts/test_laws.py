@@ -110,6 +110,11 @@ def train(attach: Any, kind: str) -> dict[str, Tensor]:
             loss = F.cross_entropy(model(x), y, reduction=reduction)
             if (kind == "skips" and is_odd) or (kind == "skips together" and run.any(is_odd)):
                 continue
+            if kind == "fails in backward" and is_odd:
+                with model.table.weight.register_hook(lambda grad: 1 / 0), pytest.raises(ZeroDivisionError):
+                    loss.backward()
+                optimizer.zero_grad()
+                continue
             waits = kind in ("accumulates", "no_sync") and number % 2 == 0
             with run.no_sync(waits and kind == "no_sync"):
                 scaler.scale(loss * (math.inf if is_odd and kind in ("overflow", "skips late") else 1)).backward()
@@ -155,7 +160,7 @@ LOADERS = ("weighted", "endless", "generator", "processes", "persistent", "strea
 @pytest.mark.parametrize(
     ("pattern", "kinds"),
     [
-        pytest.param("allreduce", (*LOOPS, *SKIPS), id="allreduce", marks=pytest.mark.smoke),
+        pytest.param("allreduce", (*LOOPS, *SKIPS, "fails in backward"), id="allreduce", marks=pytest.mark.smoke),
         pytest.param("allreduce", LOADERS, id="loaders", marks=pytest.mark.ci),
         pytest.param("allreduce overlap=on", ("accumulates", "skips", "reentrant"), id="overlap", marks=pytest.mark.ci),
         pytest.param("sharded", ("tokens", "accumulates"), id="sharded", marks=pytest.mark.smoke),

@@ -12,7 +12,7 @@ import torch
 from tests.support.reference import distance
 from tests.support.script_workers import on_workers, warnings_in
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, Sampler, Subset, TensorDataset
 
 import weft
 from weft.errors import DataError
@@ -57,6 +57,23 @@ def test_no_two_examples_get_the_same_random_numbers(tmp_path, options, epochs):
     (drawn, first), (_, second) = on_workers(script, tmp_path)
     assert [len(column.unique()) for column in drawn.T] == [8 * epochs] * 5
     assert first == second  # the loop itself still draws alike from numpy
+
+
+class AugmentedTensors(TensorDataset):
+    def __getitem__(self, index):
+        return random.random()
+
+
+def test_augmentation_of_a_tensor_dataset_differs_between_workers(tmp_path):
+    def script():
+        rows = torch.zeros(4)
+        loaders = [
+            DataLoader(Subset(AugmentedTensors(rows), range(4)), 4),
+            DataLoader(TensorDataset(rows), 4, collate_fn=lambda batch: torch.tensor([random.random() for _ in batch])),
+        ]
+        return [len(weft.attach().gather(x).unique()) for loader in loaders for x in prepared(loader)[-1]]
+
+    assert on_workers(script, tmp_path)[0] == [4, 4]
 
 
 class Curriculum(Sampler):

@@ -63,6 +63,11 @@ class AllReduceTraining(Synchronous):
             self._make_exchange()
         self.weight.set(factor, self.replica.params.values())
 
+    def _before_backward(self, loss: Tensor | None) -> None:
+        super()._before_backward(loss)
+        if self.replica.before_last_backward is None:
+            self._in_backward = False  # the script may have caught an error in the previous pass, which sent nothing
+
     def _on_gradient(self, parameter: Tensor) -> None:
         """Schedule the all-reduce for the end of this backward pass. Autograd calls this for each parameter."""
         if self._in_backward:
@@ -71,18 +76,29 @@ class AllReduceTraining(Synchronous):
         if not self.syncs or self.lockstep.skipping:
             return
         self.check_ready()
+        if (start_sending := self.replica.before_last_backward) is not None:
+            if not self._agree_on_backward():
+                return
+            start_sending()
+        self._in_backward = True
+        Variable._execution_engine.queue_callback(self._all_reduce_gradients)
+
+    def _agree_on_backward(self) -> bool:
+        """Return True if all workers are in a backward pass, and False if one has skipped the batch.
+
+        This must precede the first gradient that is sent. Without overlap, it runs at the end of the pass, so that the
+        workers wait for the slowest one once, instead of after both the forward and the backward pass.
+        """
         self.buffer_check.compare(self.lockstep.agree(Call.BACKWARD, self.buffer_check.checksum(self.lockstep.steps)))
-        self._in_backward = not self.lockstep.skipping
-        if self._in_backward:
-            if self.replica.before_last_backward is not None:
-                self.replica.before_last_backward()
-            Variable._execution_engine.queue_callback(self._all_reduce_gradients)
+        return not self.lockstep.skipping
 
     @torch.no_grad()
     def _all_reduce_gradients(self) -> None:
         """All-reduce the gradients at the end of a backward pass."""
-        self._in_backward = self._has_unsynced_gradients = False
-        replica = self.replica
+        replica, self._in_backward = self.replica, False
+        if replica.before_last_backward is None and not self._agree_on_backward():
+            return
+        self._has_unsynced_gradients = False
         replica.check_none_thawed()
         replica.step = self.lockstep.steps
         update = replica.gradients()

@@ -11,7 +11,16 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset, get_worker_info
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    Subset,
+    TensorDataset,
+    default_collate,
+    get_worker_info,
+)
 
 from weft.comm.link import Link, all_gather_object
 from weft.data.seeding import key_int
@@ -210,7 +219,7 @@ class PreparedLoader:
         generators = list(dict.fromkeys([*self._data_generators(), *self._script_generators]))
 
         def per_rank_rng(number: int) -> AbstractContextManager[None]:
-            if link.world == 1 or original.num_workers:
+            if link.world == 1 or original.num_workers or is_deterministic(original.dataset, collate):
                 return nullcontext()
             return temporary_seed(partial(key_int, seed, "batch", number, link.rank), generators)
 
@@ -286,6 +295,17 @@ class LocalIndices:
 
     def __iter__(self) -> Iterator[list[Any]]:
         return iter(self.batches)
+
+
+def is_deterministic(dataset: Any, collate: Callable[[Any], Any]) -> bool:
+    """Return True if loading a batch only indexes and stacks tensors. Seeding it would take about as long again."""
+    while type(dataset) is Subset:
+        dataset = dataset.dataset
+    return (
+        type(dataset) is TensorDataset
+        and collate is default_collate
+        and all(type(each) is torch.Tensor for each in dataset.tensors)
+    )
 
 
 def generators_in(owners: list[Any]) -> list[Any]:

@@ -64,13 +64,20 @@ class Position(NamedTuple):
 
 class Lockstep:
     def __init__(self, link: Link) -> None:
-        self.link = link
+        self.use(link)
         self.steps = self.batches = 0
         #: True while this worker is in a batch that another has skipped. It exchanges nothing until the next batch.
         self.skipping = False
         #: Takes all positions and performs any operation that other workers are waiting for. Returns True if this
         #: worker's call may proceed, and False to exchange positions again.
         self.reconcile: Callable[[Sequence[Position]], bool] = self.require_same_call
+
+    def use(self, link: Link) -> None:
+        """Exchange positions over ``link`` from now on. All workers must call this together."""
+        self.link = link
+        with torch.device("cpu"), torch.inference_mode(False):  # the script may have changed both defaults
+            self._buffer = link.allocate(link.world * len(Position._fields), torch.float64)
+        self._rows = self._buffer.numpy().reshape(link.world, -1)
 
     def agree(self, call: Call, detail: float = 0.0) -> list[float]:
         """Announce ``call`` to the other workers, wait until it may proceed, and return each worker's ``detail``.
@@ -80,10 +87,11 @@ class Lockstep:
         """
         if self.link.world == 1 or self.skipping:
             return [detail]
+        rows = self._rows
         while True:
-            rows = torch.zeros(self.link.world, len(Position._fields), dtype=torch.float64, device="cpu")
-            rows.numpy()[self.link.rank] = CALLS.index(call), self.steps, self.batches, detail
-            self.link.all_reduce([rows])
+            rows.fill(0.0)
+            rows[self.link.rank] = CALLS.index(call), self.steps, self.batches, detail
+            self.link.all_reduce([self._buffer])
             positions = [Position(CALLS[int(k)], int(steps), int(batches), x) for k, steps, batches, x in rows.tolist()]
             if self.reconcile(positions):
                 return [each.detail for each in positions]

@@ -56,7 +56,7 @@ def start_training(
     link = open_link(rendezvous, config, facts, next(model.parameters()).device)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
     lockstep.link.close()
-    lockstep.link = link
+    lockstep.use(link)
     for text in (
         max_norm_warning(model, "the script", link.world),
         sync_batch_norm_warning(model, "the script", link.world, splits),

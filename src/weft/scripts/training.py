@@ -26,6 +26,7 @@ from weft.patterns.facts import Facts
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
 from weft.patterns.training.traffic_meter import Meter
+from weft.scripts.allocator import reuse_memory_between_steps
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import LocalBatch, are_close, checksum_of_samples, mark, marked_in, moved
@@ -351,6 +352,8 @@ class Training:
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self.lockstep.skipping:
             return
+        if not self._has_stepped and self.link.world > 1:
+            reuse_memory_between_steps(self.device.type, self.config.pattern)
         self.has_unapplied_gradients, self._has_stepped = False, True
         if self.trial is not None:
             self.trial.after_update(optimizer, self.completes_step(optimizer))

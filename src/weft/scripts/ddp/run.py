@@ -23,6 +23,7 @@ from weft.comm.link import Link, all_gather_object
 from weft.cost import ring_all_reduce_bytes
 from weft.errors import DeadlineExceeded, Incompatible
 from weft.patterns.facts import Facts
+from weft.scripts.allocator import reuse_memory_between_steps
 from weft.scripts.connection import connect_later
 from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import Coordinator, LocalModel, Reason
@@ -184,6 +185,8 @@ class DDPRun:
         if not self.recorder.has_plan:
             facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)
             self.recorder.prepared(facts, report.examples, self._transport, start="unknown")
+            if self.reducers:
+                reuse_memory_between_steps(facts.device, self.recorder.config.pattern)
         self.recorder.add(self.recorder.step + 1, report)
 
     def _may_attach_later(self) -> bool:
