@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import math
 import os
 import platform
 import re
@@ -13,7 +14,9 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 RESULTS = Path(__file__).parent / "results"
 PEERS = Path(__file__).parent / "peers"
@@ -33,6 +36,31 @@ class Sample:
         """Format the median, followed by the range in brackets."""
         low, high = min(self.values) * scale, max(self.values) * scale
         return f"{self.median * scale:.{digits}f}{unit} [{low:.{digits}f}..{high:.{digits}f}]"
+
+    @property
+    def geometric_mean(self) -> float:
+        return statistics.geometric_mean(self.values)
+
+    def interval(self) -> tuple[float, float]:
+        """Return Student's 95% confidence interval of the geometric mean of two or more independent ratios."""
+        from scipy.stats import t
+
+        logs = [math.log(value) for value in self.values]
+        margin = math.exp(t.ppf(0.975, len(logs) - 1) * statistics.stdev(logs) / math.sqrt(len(logs)))
+        return self.geometric_mean / margin, self.geometric_mean * margin
+
+    def ratio_text(self) -> str:
+        """Format ratios as ``text`` does, followed by their geometric mean and its confidence interval."""
+        if len(self.values) < 2:
+            return self.text(digits=3)
+        low, high = self.interval()
+        return f"{self.text(digits=3)}, geometric mean {self.geometric_mean:.3f} (95% CI {low:.3f}..{high:.3f})"
+
+
+def rotated(items: Sequence[T], number: int) -> list[T]:
+    """Return the order of ``items`` in round ``number``. Each item takes each position in turn."""
+    first = number % len(items)
+    return [*items[first:], *items[:first]]
 
 
 def ratio(of: Sample, over: Sample) -> Sample:

@@ -5,6 +5,9 @@ direct indexing rather than by a DataLoader. Each setting is timed on a new mode
 DDP's fastest setting, and Accelerate and Fabric get the same bucket views.
 
 Rank 0 prints a JSON object with the seconds per step of each setting and the time at which the first step ended.
+
+With --marks, this is a typical user's script instead, for torchrun or `weft launch`. It reads a DataLoader, trains with
+one setting until it is killed, and appends its progress to a file.
 """
 
 from __future__ import annotations
@@ -16,14 +19,14 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import count, pairwise
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
-from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset, default_collate
 
 import weft
 from weft.data.seeding import key_int
@@ -38,6 +41,7 @@ DDP: dict[str, dict[str, bool]] = {
 VIEW = DDP["view+static"]
 BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
 STRETCH_S = 0.2  # the interval at which Weft's workers report their steps
+MARK_S = 0.05
 
 
 def main() -> None:
@@ -51,29 +55,29 @@ def main() -> None:
         "--settings", nargs="+", choices=[*DDP, "accelerate", "fabric", "attached"], default=["view"], help="in turn"
     )
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
+    parser.add_argument("--marks", help="train until killed, and append lines of [time, step] to this file")
     args = parser.parse_args()
+    if "attached" in args.settings and not args.marks:
+        parser.error("the setting 'attached' needs --marks")
 
     torch.set_num_threads(1)
     world, rank = int(os.environ.get("WORLD_SIZE", "1")), int(os.environ.get("RANK", "0"))
     device = torch.device("cpu")
     if args.device == "cuda":
         torch.cuda.set_device(device := torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0"))))
-    if world > 1:
+    if world > 1 and args.settings != ["attached"]:
         dist.init_process_group(BACKENDS[device.type])
     module, name = args.task.split(":")
     task = getattr(importlib.import_module(module), name)(**args.options)
-    if args.settings == ["attached"]:
-        time_attached(task, args.batch, args.warmup, args.steps, device)
+    if args.marks:
+        train_as_script(task, args, rank, device)
         return
     batches = batches_of(task, args.batch, rank, world, device)
 
     first_step_at: list[float] = []
     step_s = {}
     for setting in args.settings if world > 1 else ["plain"]:
-        torch.manual_seed(key_int(0, "init"))  # match Weft's weights, which affect the time of max pooling
-        model: Model = task.model().to(device)
-        optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
-        schedule = task.schedule(optimizer, args.warmup + args.steps)
+        model, optimizer, schedule = build(task, args.warmup + args.steps, device)
         model, optimizer, backward = prepare(setting, model, optimizer, world, device)
         step_s[setting] = time_steps(
             task, model, optimizer, schedule, backward, batches, args.warmup, args.steps, first_step_at
@@ -85,17 +89,40 @@ def main() -> None:
         os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
-def time_attached(task: Any, batch: int, warmup: int, steps: int, device: torch.device) -> None:
-    """Time the loop under `weft launch`, using a DataLoader as a typical script would."""
-    run = weft.attach()
-    torch.manual_seed(key_int(0, "init"))
+def build(task: Any, steps: int, device: torch.device) -> tuple[Model, Any, Any]:
+    """Return a new model, its optimizer and its schedule."""
+    torch.manual_seed(key_int(0, "init"))  # match Weft's weights, which affect the time of max pooling
     model = task.model().to(device)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
-    schedule = task.schedule(optimizer, warmup + steps)
-    loader = DataLoader(task.data()[0], batch * run.workers, shuffle=True, collate_fn=task.collate)
-    model, optimizer, loader = run.prepare(model, optimizer, loader)
-    step_s = time_steps(task, model, optimizer, schedule, torch.Tensor.backward, iter(loader), warmup, steps, [])
-    run.print(json.dumps({"step_s": {"attached": step_s}}))
+    return model, optimizer, task.schedule(optimizer, steps)
+
+
+def train_as_script(task: Any, args: argparse.Namespace, rank: int, device: torch.device) -> None:
+    (setting,) = args.settings
+    run = weft.attach() if setting == "attached" else None
+    model, optimizer, schedule = build(task, args.warmup + args.steps, device)
+    dataset = task.data()[0]
+    if run is None:
+        model = DistributedDataParallel(model, **DDP[setting])
+        loader = DataLoader(dataset, args.batch, sampler=DistributedSampler(dataset), collate_fn=task.collate)
+    else:
+        loader = DataLoader(dataset, args.batch * run.workers, shuffle=True, collate_fn=task.collate)
+        model, optimizer, loader = run.prepare(model, optimizer, loader)
+    steps, marked = 0, 0.0
+    with open(args.marks, "a") as marks:
+        for epoch in count():
+            if run is None:
+                loader.sampler.set_epoch(epoch)
+            for batch in loader:
+                optimizer.zero_grad()
+                task.loss(model, moved(batch, device) if run is None else batch).backward()
+                optimizer.step()
+                if schedule is not None:
+                    schedule.step()
+                steps += 1
+                if rank == 0 and time.perf_counter() - marked >= MARK_S:
+                    marked = now()
+                    print(json.dumps([time.time(), steps]), file=marks, flush=True)
 
 
 def prepare(
@@ -171,10 +198,13 @@ def batches_of(task: Any, size: int, rank: int, world: int, device: torch.device
     while True:
         order = torch.randperm(len(dataset), generator=generator)[rank::world]
         for start in range(0, len(dataset) // world - size + 1, size):
-            batch = fetch(order[start : start + size])
-            if device.type == "cuda":
-                batch = tree_map_only(torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), batch)
-            yield batch
+            yield moved(fetch(order[start : start + size]), device)
+
+
+def moved(batch: Any, device: torch.device) -> Any:
+    if device.type == "cpu":
+        return batch
+    return tree_map_only(torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), batch)
 
 
 def fetcher(task: Any, dataset: Any) -> Callable[[torch.Tensor], Any]:
