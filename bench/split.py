@@ -9,6 +9,8 @@ Parts:
     step: `codelm -t size=medium` on 2 single-threaded workers, with 8 x 128 bytes per step and 8 micro-batches for
         pipelines. The baseline is the fastest setting of plain PyTorch over Gloo (peers/torch_split.py) with the same
         layout and schedule.
+    small: `digits` (6,090 parameters) on 2 workers with 64 examples per step, where fixed costs dominate. `sharded` and
+        `pipeline` run with their defaults, against `allreduce` and the fastest of several settings of plain PyTorch.
     schedules: The step time of each schedule on 2 workers, against the prediction of `weft explain` made just before
         each round.
     slowlink: The same between two hosts at 100 Mbit/s (network namespaces, which need Linux and root). It also compares
@@ -27,6 +29,7 @@ The last line is a JSON object:
     mem_*: memory of the worst worker / that of a single process.
     mem_prediction_error: the largest |predicted / measured - 1| for memory.
     step_vs_torch_max: the largest ratio of Weft's step time to PyTorch's.
+    small_*_vs_torch, small_*_vs_allreduce: the step time of a pattern on the small model / that of the baseline.
     schedule_error_max: the largest |predicted / measured - 1| over the schedules.
     schedule_regret: step time of the schedule that `auto` chose / that of the fastest - 1 (median over runs).
 """
@@ -62,7 +65,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO
 from weft.report.exporters import Silent
 from weft.testing.hosts import Host, hosts, why_not
 
-PARTS = ("memory", "step", "schedules", "slowlink", "layouts")
+PARTS = ("memory", "step", "small", "schedules", "slowlink", "layouts")
 GPU_PARTS = ("memory", "step")
 WANTED = {
     "mem_sharded": 0.35,
@@ -79,6 +82,11 @@ WAYS = {  # baseline name -> Weft's pattern and options
     "gpipe": ("pipeline", "-o", "schedule=gpipe"),
     "1f1b": ("pipeline", "-o", "schedule=1f1b"),
     "zbv": ("pipeline", "-o", "schedule=zbv"),
+}
+SMALL_WAYS = {  # Weft's pattern -> the arguments of each baseline
+    "allreduce": [],
+    "sharded": ["fsdp", "fsdp-root"],
+    "pipeline": ["gpipe --microbatches 1", "1f1b --microbatches 2", "1f1b --microbatches 2 --cut 3"],
 }
 WEFT = (sys.executable, "-m", "weft")
 SOURCE = python_path()
@@ -109,25 +117,27 @@ class Setup:
     seq_len: int = 0
     turn_s: float = 8.0
     device: str = "cpu"
+    name: str = "codelm"
 
     @property
     def task(self) -> dict[str, Any]:
-        return {"size": self.size, "test_windows": 2, "seq_len": self.seq_len}
+        return {"size": self.size, "test_windows": 2, "seq_len": self.seq_len} if self.name == "codelm" else {}
 
     @property
     def endless(self) -> int:
         """A number of steps that a program does not reach before it is killed."""
-        return 2000 if self.device == "cpu" else 1_000_000
+        return 2000 if (self.name, self.device) == ("codelm", "cpu") else 1_000_000
 
     def command(self, *pattern: str) -> list[str]:
         options = [word for key, value in self.task.items() for word in ("-t", f"{key}={value}")]
         sizes = ["--batch", str(self.batch), "--steps", str(self.warmup + self.steps), "--save-every", "0"]
-        return ["run", "codelm", *options, "--pattern", *pattern, *sizes, "--device", self.device, "--json"]
+        return ["run", self.name, *options, "--pattern", *pattern, *sizes, "--device", self.device, "--json"]
 
 
 LARGE = Setup("large", 4, 0, 3, seq_len=16)
 MEDIUM = Setup("medium", 8, 2, 8)
 SLOW = Setup("medium", 8, 1, 5)
+DIGITS = Setup("", 64, 30, 0, turn_s=1.0, name="digits")
 #: The setup for --quick.
 SMALL = Setup("small", 8, 1, 3, turn_s=3.0)
 SMALL_MEMORY = Setup("small", 4, 0, 2, seq_len=16)
@@ -176,6 +186,8 @@ def main() -> None:
     setup = replace(SMALL if args.quick else MEDIUM, device=args.device)
     if "step" in args.only:
         figures |= steps(setup, step_turns, ["1f1b"] if args.quick else list(WAYS), samples, say)
+    if "small" in args.only and not args.quick:
+        figures |= small(DIGITS, args.turns, samples, say)
     if "schedules" in args.only:
         figures |= schedules(setup, schedule_turns, ["zbv"] if args.quick else names(), samples, say)
     if "slowlink" in args.only and not args.quick:
@@ -261,6 +273,30 @@ def steps(setup: Setup, turns: int, ways: Sequence[str], samples: dict[str, Any]
     return {"step_vs_torch_max": round(worst, 3), **figures}
 
 
+def small(setup: Setup, turns: int, samples: dict[str, Any], say: Say) -> dict[str, float]:
+    ways = list(itertools.chain(*SMALL_WAYS.values()))
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
+        programs = {name: weft_program(setup, Path(folder) / name, [name]) for name in SMALL_WAYS}
+        programs |= {way: torch_program(setup, way, Path(folder) / way) for way in ways}
+        seconds = in_turns(list(programs.values()), setup.warmup, turns, setup.turn_s)
+        check_alike({way: next(at["losses"] for at in said(Path(folder) / way) if "losses" in at) for way in ways})
+    samples["small"] = dict(zip(programs, seconds, strict=True))
+    took = {name: Sample(values) for name, values in samples["small"].items()}
+    figures = {}
+    for name, baselines in SMALL_WAYS.items():
+        say(f"small, {name}: Weft {took[name].text(1e3, ' ms', 1)}")
+        if not baselines:
+            continue
+        for way in baselines:
+            say(f"    torch {way}: {took[way].text(1e3, ' ms', 1)}")
+        fastest = min(baselines, key=lambda way: took[way].median)
+        for label, other in (("torch", fastest), ("allreduce", "allreduce")):
+            over = ratio(took[name], took[other])
+            say(f"    {name} / {other}: {over.text(digits=2)}")
+            figures[f"small_{name}_vs_{label}"] = round(over.median, 3)
+    return figures
+
+
 def check_alike(losses: dict[str, list[float]]) -> None:
     """Exit unless all baselines report the same losses, which they must because they train on the same batches."""
     first = next(iter(losses.values()))
@@ -299,7 +335,8 @@ def weft_program(
 
 def torch_program(setup: Setup, way: str, place: Path) -> Program:
     command = [sys.executable, *torchrun(2)]
-    command += [str(PEERS / "torch_split.py"), way, "--options", json.dumps(setup.task), "--batch", str(setup.batch)]
+    command += [str(PEERS / "torch_split.py"), *way.split(), "--task", setup.name]
+    command += ["--options", json.dumps(setup.task), "--batch", str(setup.batch)]
     command += ["--steps", str(setup.endless), "--device", setup.device]
 
     def start() -> list[subprocess.Popen[bytes]]:

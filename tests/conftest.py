@@ -60,6 +60,14 @@ def warm() -> Iterator[None]:
     fail_on_strays("A test without the multiprocess mark")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def split_small_models() -> Iterator[None]:
+    """Split the tests' tiny models like the large ones that they stand for. See also laws/test_small_models.py."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("weft.driver.request.GRAIN_BYTES", 0)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def with_hosts(request: pytest.FixtureRequest) -> Iterator[None]:
     """Skip ``hosts`` tests where namespaces are unavailable. Give ``hosts(alone=True)`` tests exclusive use of them."""

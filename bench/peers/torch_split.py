@@ -1,8 +1,10 @@
-"""Baselines for split.py: model-parallel codelm in plain PyTorch over Gloo or NCCL, run under torchrun.
+"""Baselines for split.py: model parallelism in plain PyTorch over Gloo or NCCL, run under torchrun.
 
 "fsdp" applies fully_shard to each block and to the model. "tensor" uses parallelize_module with paired column and row
 sharding, split by head. The others use torch.distributed.pipelining with equal numbers of blocks per stage, and sum the
 gradients of the tied embedding across stages. The model, weights, data, optimizer and schedule come from the task.
+
+With --task digits, the blocks are the three layers with parameters. "fsdp-root" applies fully_shard only to the model.
 
 Each rank prints its process ID. Rank 0 then prints JSON lines with the end time of each step and the first losses,
 which the harness uses to check that all baselines train identically.
@@ -17,6 +19,7 @@ import time
 import types
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,7 +34,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch_loop import batches_of
 
 from weft.data.seeding import key_int
+from weft.task import Task
 from weft.tasks.codelm import Block, ByteTransformer, CodeLM
+from weft.tasks.digits import Digits
 
 PIPELINES: dict[str, tuple[Any, tuple[int, ...]]] = {  # name -> (schedule, rank of each stage on two workers)
     "gpipe": (pipelining.ScheduleGPipe, (0, 1)),
@@ -49,7 +54,9 @@ Step = Callable[[], float | None]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("way", choices=["fsdp", "tensor", *PIPELINES])
+    parser.add_argument("way", choices=["fsdp", "fsdp-root", "tensor", *PIPELINES])
+    parser.add_argument("--task", choices=["codelm", "digits"], default="codelm")
+    parser.add_argument("--cut", type=int, default=4, help="number of layers in the first stage of digits")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--batch", type=int, required=True, help="examples per step, of all workers")
     parser.add_argument("--microbatches", type=int, default=8)
@@ -62,12 +69,12 @@ def main() -> None:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     # The other programs take their turns while this one is frozen, and NCCL's watchdog counts that time.
     dist.init_process_group("nccl" if args.device == "cuda" else "gloo", timeout=timedelta(hours=1))
-    task = CodeLM(**args.options)
+    task = {"codelm": CodeLM, "digits": Digits}[args.task](**args.options)
     torch.manual_seed(key_int(0, "init"))
     model = task.model().to(args.device)
-    assert isinstance(model, ByteTransformer)
-    make = {"fsdp": sharded, "tensor": tensor}.get(args.way)
-    step = make(task, model, args.batch, args.steps) if make else pipeline(task, model, args, args.steps)
+    staged = pipeline if args.task == "codelm" else sequential_pipeline
+    make = {"fsdp": sharded, "fsdp-root": partial(sharded, by_block=False), "tensor": tensor}.get(args.way)
+    step = make(task, model, args.batch, args.steps) if make else staged(task, model, args, args.steps)
     losses: list[float] = []
     for number in range(1, args.steps + 1):
         loss = step()
@@ -94,11 +101,12 @@ def device_of(model: nn.Module) -> torch.device:
     return next(model.parameters()).device
 
 
-def sharded(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step:
+def sharded(task: Task, model: nn.Module, batch: int, total: int, by_block: bool = True) -> Step:
     world, rank = dist.get_world_size(), dist.get_rank()
     mesh = init_device_mesh(device_of(model).type, (world,))
-    for block in model.blocks:
-        fully_shard(block, mesh=mesh)
+    for block in getattr(model, "blocks", model).children():
+        if by_block and list(block.parameters()):
+            fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
     batches = batches_of(task, batch // world, rank, world, device_of(model))
     return training(task, model, [list(model.parameters())], lambda: next(batches), total, 1 / world)
@@ -137,7 +145,7 @@ def with_own_heads(self: Block, x: Tensor) -> Tensor:
 
 
 def training(
-    task: CodeLM,
+    task: Task,
     model: nn.Module,
     groups: list[list[nn.Parameter]],
     batch: Callable[[], Any],
@@ -151,13 +159,14 @@ def training(
         loss = task.loss(model, batch())
         loss.backward()
         optimizer.step()
-        schedule.step()
+        if schedule is not None:
+            schedule.step()
         return counts * loss.item()
 
     return step
 
 
-def optimizing(task: CodeLM, groups: list[list[nn.Parameter]], total: int) -> tuple[Any, Any]:
+def optimizing(task: Task, groups: list[list[nn.Parameter]], total: int) -> tuple[Any, Any]:
     optimizer = task.optimizer([{"params": params} for params in groups if params])  # type: ignore[arg-type]
     return optimizer, task.schedule(optimizer, total)
 
@@ -223,6 +232,25 @@ def pipeline(task: CodeLM, model: ByteTransformer, args: argparse.Namespace, tot
         optimizer.step()
         rates.step()
         return torch.stack(losses).mean().item() if rank == last else None
+
+    return step
+
+
+def sequential_pipeline(task: Digits, model: nn.Sequential, args: argparse.Namespace, total: int) -> Step:
+    rank, device = dist.get_rank(), device_of(model)
+    module = model[args.cut :] if rank else model[: args.cut]
+    stage = pipelining.PipelineStage(module, rank, 2, device)
+    schedule = PIPELINES[args.way][0](stage, args.microbatches, loss_fn=F.cross_entropy)
+    optimizer, _ = optimizing(task, [list(module.parameters())], total)
+    batches = batches_of(task, args.batch, 0, 1, device)
+
+    def step() -> float | None:
+        images, labels = next(batches)
+        losses: list[Tensor] = []
+        optimizer.zero_grad()
+        schedule.step(target=labels, losses=losses) if rank else schedule.step(images)
+        optimizer.step()
+        return torch.stack(losses).mean().item() if rank else None
 
     return step
 

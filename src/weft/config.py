@@ -110,6 +110,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
     measured: Measurements | None = None  # filled in by Weft, not by the user
+    # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
+    # stored because it changes the order of summation. 0 splits regardless of size.
+    grain_bytes: int = 0
 
     def without_pickle(self) -> Config:
         """Return a copy without the pickled task.
@@ -134,7 +137,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 SETTING_NAMES = tuple(
     name
     for name in Config.__struct_fields__
-    if name not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured")
+    if name not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured", "grain_bytes")
 )
 
 #: The settings that are the same for all runs of a comparison.

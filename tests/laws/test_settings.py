@@ -68,7 +68,7 @@ CHANGES: dict[str, Any] = {
     "faults": [kill(rank=1, step=3)],
 }
 #: Fields that are an argument by another name.
-NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured"}
+NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "grain_bytes"}
 
 SPLIT = {"accumulate": 2, "clip_norm": 0.01, "autocast": "bf16"}
 PIPELINED = {"schedule": "gpipe", "microbatches": 3, "stages_per_worker": 2, "chunks": 2, "trial": "always"}

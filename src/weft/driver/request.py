@@ -26,6 +26,10 @@ from weft.settings.options import CommandLineOptions
 if TYPE_CHECKING:
     from weft.task import Task
 
+#: ``Config.grain_bytes`` of a new run. A core needs several milliseconds to train on this many bytes of parameters and
+#: activations, while a micro-batch or a gathered block has a fixed cost of one or two.
+GRAIN_BYTES = 4 << 20
+
 
 def make_config(
     task: Task | str,
@@ -58,6 +62,7 @@ def make_config(
         pattern=name,
         pattern_options=options,
         cluster=place.name,
+        grain_bytes=GRAIN_BYTES,
         **settings,
     )
     config = with_elastic_defaults(with_server_hosts(config))

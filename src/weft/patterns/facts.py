@@ -114,6 +114,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     loss_aside: bool = False  # Task.evaluate returns no loss, so the loss needs a separate pass
     examples: int  # the micro-batch size of the measurement
     microbatches: int = 0  # per local batch
+    is_by_size: bool = False  # that number was derived from the size of the parameters and activations
     unsplit: str = ""  # why backward cannot be split into two passes; empty if it can
     recurrent: list[int] = []  # blocks that carry state through time
     chunks: list[int] = []  # the time steps in each chunk; empty if sequences are not chunked
@@ -200,6 +201,7 @@ class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     block_bytes: dict[str, int] = {}  # parameter bytes, by block
+    is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
     why_not_deferred: str = ""  # why a worker must build the full model before it keeps its shard, if it must
 
 

@@ -11,7 +11,7 @@ from tests.support.reference import Regression
 from torch import nn
 
 from weft.errors import TaskError
-from weft.patterns.model_parallel.blocks import find_blocks
+from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
 
@@ -85,6 +85,15 @@ def test_what_the_task_says_is_taken_in_its_order() -> None:
 def test_what_cannot_be_a_block_is_refused(blocks: Callable[[Any], Any], says: str) -> None:
     with pytest.raises(TaskError, match=says):
         find_blocks(Says(blocks), Resnet())
+
+
+def test_only_small_models_with_detected_blocks_and_one_dtype_are_gathered_at_once() -> None:
+    model = Flat()  # 13 parameters
+    assert is_gathered_at_once(Regression(), model, 53)
+    assert not is_gathered_at_once(Regression(), model, 52)
+    assert not is_gathered_at_once(Says(lambda m: [m.a]), model, 53)
+    model.b.bfloat16()
+    assert not is_gathered_at_once(Regression(), model, 53)
 
 
 def test_blocks_that_share_a_parameter_are_refused() -> None:

@@ -22,7 +22,13 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules
-from weft.patterns.model_parallel.pipeline.schedule_choice import PipelineOptions, ScheduleInputs, pair_name, pairs_of
+from weft.patterns.model_parallel.pipeline.schedule_choice import (
+    ACTION_S,
+    PipelineOptions,
+    ScheduleInputs,
+    pair_name,
+    pairs_of,
+)
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.model_parallel.tensor.pattern import Tensor
 from weft.plan import StepPlan
@@ -104,11 +110,8 @@ def test_copies_exchange_their_part() -> None:
 def test_of_stages_each_copy_exchanges_its_own() -> None:
     facts = facts_of(microbatches=8, speed=SPEED)
     step = predicted(Mesh(data=2, pipeline=2), 4, facts)
-    flow = best(
-        rank_schedules(
-            ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=4.0
-        )
-    ).predicted
+    costs = ScheduleInputs(facts, PipelineOptions()).costs
+    flow = best(rank_schedules(costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), action_s=ACTION_S, cores=4.0)).predicted
     assert step.seconds == pytest.approx(
         {
             "computing": max(flow.busy_s),

@@ -133,7 +133,7 @@ def cause(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
         len(found.steps) > 1
         and not facts.optimizer.is_elementwise
         and not facts.pipeline
-        and (facts.tensor or facts.sharding.block_bytes)
+        and (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small)
     ):
         return (
             "Step 1 was equal, so the gradients are correct. The difference comes from applying "

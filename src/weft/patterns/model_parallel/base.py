@@ -260,7 +260,8 @@ class SplitPlacement(Placement[SplitPattern]):
             return ""
         asked, pipeline = self.pattern.pipelined, facts.pipeline
         return (
-            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, "
+            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
+            f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "
             f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 

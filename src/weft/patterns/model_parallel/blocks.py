@@ -39,6 +39,19 @@ def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, n
     return blocks
 
 
+def is_gathered_at_once(task: Task, model: nn.Module, grain_bytes: int) -> bool:
+    """Return True if ``model`` is so small that FSDP should gather it as one unit instead of block by block.
+
+    Blocks that the task defines are always kept. So are those of a model with several dtypes, which FSDP cannot mix.
+    """
+    params = list(model.parameters())
+    return (
+        type(task).blocks is Task.blocks
+        and len({p.dtype for p in params}) == 1
+        and sum(p.nbytes for p in params) < grain_bytes
+    )
+
+
 def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Module]:
     who = f"{type(task).__name__}.blocks"
     if isinstance(given, nn.ModuleList | nn.Sequential):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 
 from weft.errors import ConfigError
 
@@ -44,7 +44,7 @@ class Layout:
 
     @property
     def degrees(self) -> tuple[int, ...]:
-        return astuple(self)
+        return self.data, self.pipeline, self.sharded, self.tensor
 
     @property
     def world(self) -> int:

@@ -14,7 +14,7 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible
 from weft.patterns.facts import Casting, Facts, ShardingFacts
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.blocks import find_blocks
+from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
     check_frozen,
@@ -24,7 +24,7 @@ from weft.patterns.model_parallel.parameter_checks import (
     check_sharded_optimizer,
     check_uses,
 )
-from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches
+from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
@@ -61,7 +61,9 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, apart=layout.sharded * layout.pipeline > 1)
     block_bytes = {name: sum(p.nbytes for p in block.parameters()) for name, block in blocks.items()}
-    learned: dict[str, Any] = {"sharding": replace(facts.sharding, block_bytes=block_bytes)}
+    is_small = layout.sharded > 1 and is_gathered_at_once(task, model, config.grain_bytes)
+    sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)
+    learned: dict[str, Any] = {"sharding": sharding}
     if layout.world > layout.data:
         check_optimizer_uses_params(task, model)
         check_hooks(task, model, in_parts=layout.tensor * layout.sharded > 1)
@@ -86,11 +88,13 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         learned["tensor"] = learn_tensor(task, model, batch(share), layout.tensor, by_sequence)
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
-        microbatches = num_microbatches(pattern.pipelined, layout.pipeline, share, min_microbatch_size(model))
+        wanted = worthwhile_microbatches(facts, config, layout, pattern.pipelined.chunks)
+        microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
         known = learn_stages(
             task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
         )
+        known = replace(known, is_by_size=config.grain_bytes > 0 and not pattern.pipelined.microbatches)
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
     return replace(facts, **learned)

@@ -20,7 +20,12 @@ from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules
-from weft.patterns.model_parallel.pipeline.schedule_choice import PipelineOptions, ScheduleInputs, choose
+from weft.patterns.model_parallel.pipeline.schedule_choice import (
+    PipelineOptions,
+    ScheduleInputs,
+    choose,
+    worthwhile_microbatches,
+)
 from weft.report.exporters import Silent
 from weft.testing import throttle
 
@@ -180,7 +185,7 @@ def test_a_resume_keeps_the_pipeline_whatever_the_link_and_the_blocks_take_now(
 def test_another_layout_of_as_many_workers_is_measured_and_chosen_anew(
     monkeypatch: pytest.MonkeyPatch, before: dict[str, int], after: dict[str, int]
 ) -> None:
-    facts = facts_of(microbatches=8)
+    facts = facts_of(microbatches=8, share_s=8.0)  # long enough for more stages to pay on a fast link
     was = resolved(monkeypatch, config_of(4, "mesh", **before), facts, Measuring(QUICK))
     config = msgspec.structs.replace(was.config, pattern_options=after)
     measuring = Measuring(SLOW)
@@ -189,6 +194,14 @@ def test_another_layout_of_as_many_workers_is_measured_and_chosen_anew(
     assert taken(now) == taken(resolved(monkeypatch, config_of(4, "mesh", **after), facts, measuring))
     assert now.config.measured is not None
     assert set(now.config.measured.neighbours.values()) == {SLOW}
+
+
+def test_microbatches_grow_with_the_size_up_to_four_per_worker() -> None:
+    facts = facts_of(activation_bytes=NUM_BLOCKS * 10 * MB)
+    size = 2 * facts.activation_bytes  # including the parameters
+    for grain, chunks, expected in [(2 * size, 1, 1), (size // 4, 1, 4), (size // 4, 2, 2), (1, 1, 8), (0, 3, 3)]:
+        config = msgspec.structs.replace(config_of(2), grain_bytes=grain)
+        assert worthwhile_microbatches(facts, config, Pipeline().layout(2), chunks) == expected
 
 
 def test_over_another_transport_it_is_chosen_anew(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -91,7 +91,12 @@ def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
     if split.layout.sharded == 1:
         return
     names = list(split.facts.sharding.block_bytes)
-    if names:
+    if split.facts.sharding.is_small:
+        yield (
+            "The model is small, so it is gathered at once and stays gathered until its backward pass, regardless of "
+            "reshard. To gather it block by block, define blocks(model) on the task."
+        )
+    elif names:
         shown = ", ".join(names[:3]) + (f", ... {names[-1]}" if len(names) > 3 else "")
         yield (
             f"Parameters are gathered block by block: {len(names)} blocks ({shown}). Parameters outside them are "
@@ -107,7 +112,7 @@ def _initialization(split: ModelSplit) -> Iterator[str]:
     if why := why_not_deferred(split):
         where = "" if split.facts.device == "cpu" else " in host memory"
         yield f"Each worker builds the full model{where} before it keeps its part: {why}."
-    else:
+    elif not split.facts.sharding.is_small:
         yield "The model is initialized block by block, so no worker ever holds all of it."
 
 

@@ -105,7 +105,8 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         what = f"activations, forward and backward, in {facts.tensor.exchanges} collectives"
         plans.append(plan(TENSOR, members, what, sent[TENSOR].nbytes))
     if layout.sharded > 1:
-        when = "before forward and again before backward" if split.reshard_after_forward else "once"
+        twice = split.reshard_after_forward and facts.sharding.block_bytes
+        when = "before forward and again before backward" if twice else "once"
         members = f"{layout.sharded} workers that shard one replica"
         plans.append(plan(SHARDED, members, f"parameters ({dtypes}), gathered {when}; gradients", sent[SHARDED].nbytes))
     plans += _between_stages(split, background_transport(transport, config.link))

@@ -8,14 +8,16 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from weft.codecs.selection import format_size
-from weft.config import PipelineChoice
+from weft.config import Config, PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.errors import ConfigError
 from weft.patterns.facts import Facts, ItemFact, PipelineFacts
+from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, channel_order
 from weft.patterns.model_parallel.pipeline.schedule.choose import (
     RankedSchedule,
@@ -39,13 +41,14 @@ IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
 MAX_CANDIDATES, MAX_SLOWDOWN = 6, 0.30
 MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
-MICROBATCHES_PER_WORKER = 4  # the default, which keeps the bubble below 20%
+MICROBATCHES_PER_WORKER = 4  # the default for large models, which keeps the bubble below 20%
+ACTION_S = 0.4e-3  # CPU time to enter a stage and to handle its messages, per forward or backward pass
 
 SCHEDULE: dict[str, Any] = {
     "doc": f"Pipeline schedule: {AUTO} (the one predicted to be fastest), or one of {', '.join(names())}."
 }
 MICROBATCHES: dict[str, Any] = {
-    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker."
+    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker, by model size."
 }
 PER_WORKER: dict[str, Any] = {"doc": "Number of stages on each worker. 0 selects it automatically."}
 TRIAL: dict[str, Any] = {
@@ -151,10 +154,28 @@ def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
         )
 
 
-def num_microbatches(asked: PipelineOptions, workers: int, share: int, least: int = 1) -> int:
+def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks: int) -> int:
+    """Return the default number of micro-batches: one per ``config.grain_bytes``, up to four per worker.
+
+    More micro-batches shrink the bubble, but each has a fixed cost. The work is estimated from sizes instead of times,
+    because the number affects the result. A resumed run keeps its number, even if its activations measure differently.
+    Each time chunk counts as a micro-batch.
+    """
+    most = math.ceil(MICROBATCHES_PER_WORKER * layout.pipeline / chunks)
+    if not config.grain_bytes:
+        return most
+    key = config.measured.pipeline.of if config.measured and config.measured.pipeline else ""  # SplitPlacement.key
+    if recorded := re.fullmatch(rf"{layout}, .* (\d+) micro-batches by size, .* chunks={chunks}", key):
+        return int(recorded[1])
+    nbytes = facts.activation_bytes + sum(p.nbytes for p in facts.params)
+    return min(math.ceil(nbytes / (config.grain_bytes * chunks)), most)
+
+
+def num_microbatches(asked: PipelineOptions, default: int, share: int, least: int = 1) -> int:
     """Return the number of micro-batches to split a local batch into.
 
     Args:
+        default: The number to use if the user did not set ``microbatches`` and there are enough examples.
         share: The number of examples in the local batch.
         least: The minimum number of examples per micro-batch. It is ignored if the user set ``microbatches``.
     """
@@ -163,7 +184,7 @@ def num_microbatches(asked: PipelineOptions, workers: int, share: int, least: in
             f"microbatches={asked.microbatches} is more than the {share} examples in a local batch. Use at most "
             f"{share}, or a larger --batch."
         )
-    return asked.microbatches or min(-(-MICROBATCHES_PER_WORKER * workers // asked.chunks), max(1, share // least))
+    return asked.microbatches or min(default, max(1, share // least))
 
 
 def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
@@ -363,6 +384,7 @@ def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[R
         schedules=among,
         stages_per_rank=(asked.per_worker,) if asked.per_worker else (1, 2),
         memory_bytes=known.memory_bytes,
+        action_s=ACTION_S,
         cores=known.cores_of(workers),
         shares=known.pipeline.shares,
     )
@@ -371,4 +393,4 @@ def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[R
 def predicted(facts: Facts, asked: PipelineOptions, chosen: ChosenPipeline) -> Simulation:
     known, workers = ScheduleInputs(facts, asked), chosen.program.ranks
     costs = known.costs_of(chosen.stages)
-    return simulate(chosen.program, costs, known.links(workers), cores=known.cores_of(workers))
+    return simulate(chosen.program, costs, known.links(workers), action_s=ACTION_S, cores=known.cores_of(workers))

@@ -14,7 +14,9 @@ from weft.patterns.model_parallel.pipeline.stage_runner import READS_VALUES
 
 def local(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or any other tensor unchanged."""
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    if not isinstance(tensor, DTensor):
+        return tensor
+    return tensor.to_local() if tensor.requires_grad else tensor._local_tensor  # to_local runs an autograd function
 
 
 def full_tensor(tensor: Any) -> Any:

@@ -37,6 +37,7 @@ class SplitMean(GradientAllReduce):
 
     def __init__(self, replica: SplitReplica) -> None:
         self.copies = replica.mesh_position.link_on(DATA)
+        self.shard_groups = replica.layout.groups(SHARDED)
         super().__init__(replica, replica.link, compress=replica.split.codec)
 
     def _make_buffers(self) -> FlatBuffers:
@@ -78,7 +79,7 @@ class SplitMean(GradientAllReduce):
         with explain_mismatch(layout):
             self.link.all_reduce([*beside, order])
         by_rank = order.tolist()
-        for ranks in layout.groups(SHARDED):
+        for ranks in self.shard_groups:
             if len({by_rank[rank] for rank in ranks}) > 1:
                 raise Mismatch(
                     f"Workers {list(ranks)} ran different blocks of the model in step {replica.step + 1}. "

@@ -8,7 +8,7 @@ one block at a time.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 
@@ -23,7 +23,6 @@ from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Mismatch
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
@@ -31,7 +30,6 @@ from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
-from weft.task import Task
 
 
 @contextmanager
@@ -80,11 +78,12 @@ class ModelPartitioner:
         self.first_names, self.broadcasts = first_names, not resumes
 
     def partition(
-        self, task: Task, model: nn.Module, tensor: TensorFacts | None, reshard: bool, log: GatherLog
+        self, model: nn.Module, blocks: Collection[str], tensor: TensorFacts | None, reshard: bool, log: GatherLog
     ) -> None:
         """Split ``model`` in place: apply tensor parallelism first, and then FSDP if the layout has a ``sharded`` axis.
 
         Args:
+            blocks: The names of the submodules that FSDP gathers separately.
             tensor: The tensor-parallel plan, or None without tensor parallelism.
             reshard: Whether to free a block's parameters between its forward and backward passes.
         """
@@ -98,7 +97,7 @@ class ModelPartitioner:
                 if isinstance(module, nn.RNNBase) and not any(isinstance(p, DTensor) for p in module.parameters()):
                     module.flatten_parameters()  # as Module.to does, for cuDNN
             return
-        for block in find_blocks(task, model).values():
+        for block in map(model.get_submodule, blocks):
             self._complete(model, block, tensor)
             fully_shard(block, mesh=self.mesh[SHARDED], reshard_after_forward=reshard)
         self._complete(model, model, tensor)

@@ -18,6 +18,7 @@ from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
+from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.forecast.plan_notes import why_not_deferred
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
@@ -86,8 +87,10 @@ class SplitReplica(Replica):
         mesh = self.at_end.enter_context(device_mesh(position))
         partitioner = ModelPartitioner(position, mesh, deferred, self.first_names, ctx.resume is not None)
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
+        by_block = self.layout.sharded > 1 and not ctx.facts.sharding.is_small
+        blocks = find_blocks(self.task, model) if by_block else {}
         with keeping_attributes(model):
-            partitioner.partition(self.task, model, tensor, self.split.reshard_after_forward, self.gather_log)
+            partitioner.partition(model, blocks, tensor, self.split.reshard_after_forward, self.gather_log)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
         return model
@@ -96,6 +99,7 @@ class SplitReplica(Replica):
         ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.pipeline_rank
         assert facts is not None
         self.pieces = facts.microbatches
+        self.shared_by_stages = [p for n, p in model.named_parameters() if len(self.mesh_position.holders(n)) > 1]
         self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
         row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
         running = {b.name for b in ctx.facts.running}
@@ -234,8 +238,8 @@ class SplitReplica(Replica):
 
     def _sum_shared_gradients(self) -> None:
         """All-reduce the gradients of parameters that are shared by stages on different workers."""
-        for name, p in self.model.named_parameters():
-            if p.requires_grad and len(self.mesh_position.holders(name)) > 1:
+        for p in self.shared_by_stages:
+            if p.requires_grad:
                 grad = torch.zeros_like(local(p), device=self.ctx.device) if p.grad is None else local(p.grad)
                 self.mesh_position.link_on(PIPELINE).all_reduce([grad])
                 if not p.is_meta and p.grad is None:
@@ -248,6 +252,8 @@ class SplitReplica(Replica):
             return super().evaluate()
 
     def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
+        if self.ctx.facts.sharding.is_small:
+            cast(FSDPModule, self.model).unshard()  # the task may call a block without calling the model
         if self.pipeline is None:
             parts = super()._evaluate(batch)
         else:

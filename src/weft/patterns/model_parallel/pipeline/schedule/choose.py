@@ -22,7 +22,7 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import (
 )
 
 #: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
-#: than this, and the costs they omit (CPU time per message, a split backward pass on a busy host) favor simpler
+#: than this, and the costs they omit (CPU time per byte sent, a split backward pass on a busy host) favor simpler
 #: schedules.
 TIE = 0.05
 
