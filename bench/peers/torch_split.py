@@ -153,6 +153,9 @@ def training(
     counts: float,
 ) -> Step:
     optimizer, schedule = optimizing(task, groups, total)
+    if isinstance(optimizer, torch.optim.SGD):  # DTensor does not support its fused kernel
+        for group in optimizer.param_groups:
+            group.update(fused=False, foreach=True)
 
     def step() -> float:
         optimizer.zero_grad()

@@ -48,7 +48,7 @@ SCHEDULE: dict[str, Any] = {
     "doc": f"Pipeline schedule: {AUTO} (the one predicted to be fastest), or one of {', '.join(names())}."
 }
 MICROBATCHES: dict[str, Any] = {
-    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker, by model size."
+    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker, by size."
 }
 PER_WORKER: dict[str, Any] = {"doc": "Number of stages on each worker. 0 selects it automatically."}
 TRIAL: dict[str, Any] = {
