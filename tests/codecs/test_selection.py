@@ -56,6 +56,14 @@ def test_a_slow_link_takes_the_strongest_and_a_quick_one_none() -> None:
     )
 
 
+@pytest.mark.parametrize(("share", "hidden_s", "chosen"), [(0.9, 1.0, "none"), (0.9, 0.1, "int8"), (0.1, 1.0, "int8")])
+def test_a_transfer_that_backward_hides_needs_no_codec(share, hidden_s, chosen):
+    overlap = {"rounds": 1, "overlap_share": share, "overlap_s": hidden_s}
+    plain = ExchangeOption(compress="none", bytes_sent=1e8, **overlap)
+    int8 = ExchangeOption(compress="int8", bytes_sent=2.5e7, encode_s=0.05, **overlap)
+    assert choose(plain, [int8], LinkSpeed(1e-4, 1e8), 10**8, between_s=1.5).compress == chosen
+
+
 def test_what_computing_hides_pays_nothing() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
     assert choose(WHOLE, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"

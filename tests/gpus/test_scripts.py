@@ -76,6 +76,7 @@ OTHERS = [
         for script in (attached, unmodified)
         for pattern in (
             "allreduce overlap=on",
+            "allreduce overlap=on compress=topk:0.1",
             "allreduce compress=powersgd:2",
             "localsgd every=2 outer=diloco compress=int8",
             "gossip every=2",

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,27 +11,13 @@ from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
 from weft.errors import Incompatible
-from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
-from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.context import Resume
-from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import assign_gradients
-from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.resilience.state_broadcast import broadcast_state
+from weft.scripts.gradient_exchange import average, gradient_exchange
 from weft.scripts.lockstep import Call
 from weft.scripts.script_model import GradientWeight, ScriptModel
 from weft.scripts.synchronous import Synchronous
-
-
-def gradient_exchange(replica: ScriptModel, facts: Facts, why_not_overlapped: str = "") -> GradientAllReduce:
-    """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
-    pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
-    if not (why := pattern.why_not_overlapped(facts, config, link.transport) or why_not_overlapped):
-        return OverlappedAllReduce(replica, link, pattern.compress)
-    if pattern.overlap == "on":
-        raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
-    return GradientAllReduce(replica, link, compress=pattern.compress)
 
 
 class AllReduceTraining(Synchronous):
@@ -54,12 +39,11 @@ class AllReduceTraining(Synchronous):
         for name in replica.params.keys() - self._hooked:  # must be registered before the hooks that send buckets
             self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
         self._hooked |= replica.params.keys()
-        self.compresses = cast(AllReduce, replica.ctx.pattern).compress != NONE
         self.exchange = gradient_exchange(replica, self.facts)
 
     def set_factor(self, factor: float) -> None:
         super().set_factor(factor)
-        if not self.compresses and self.replica.thawed():
+        if self.exchange.compress == NONE and self.replica.thawed():
             self._make_exchange()
         self.weight.set(factor, self.replica.params.values())
 
@@ -76,6 +60,7 @@ class AllReduceTraining(Synchronous):
         if not self.syncs or self.lockstep.skipping:
             return
         self.check_ready()
+        self.replica.step = self.lockstep.steps
         if (start_sending := self.replica.before_last_backward) is not None:
             if not self._agree_on_backward():
                 return
@@ -100,14 +85,8 @@ class AllReduceTraining(Synchronous):
             return
         self._has_unsynced_gradients = False
         replica.check_none_thawed()
-        replica.step = self.lockstep.steps
-        update = replica.gradients()
-        if self.compresses and not all(self.lockstep.agree(Call.BACKWARD, all_finite(update.tensors()))):
-            # a non-finite value would stay in the codec's state, and GradScaler must see the overflow
-            for tensor in update.tensors():
-                tensor.fill_(math.nan)
-            return
-        assign_gradients(self.exchange.gradients(update), replica.params)
+        if (mean := average(self.exchange, replica.gradients())) is not None:
+            assign_gradients(mean, replica.params)
 
     def before_step(self, optimizer: Optimizer) -> None:
         super().before_step(optimizer)

@@ -12,6 +12,7 @@ import pytest
 import torch
 from tests.support.facts import facts_of
 from tests.support.reference import Odd, Ragged, Regression, distance, train_plainly
+from tests.support.tiers import rest_soak
 from tests.support.training import EQUAL, STEPS, train
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
@@ -147,6 +148,15 @@ class WideNet(nn.Module):
         return y + torch.where(is_rare, self.out(self.rare(h)), 0.0) if bool(is_rare.any()) else y
 
 
+class Deep(Wide):
+    """A model with several buckets even after compression."""
+
+    def model(self):
+        model = WideNet()
+        model.middle.extend(nn.Linear(400, 400) for _ in range(6))
+        return model
+
+
 class WideRagged(Ragged):
     def model(self) -> nn.Module:
         return WideNet()
@@ -173,6 +183,7 @@ class Reentrant(Wide):
         pytest.param(WideRagged, 10, 3, {"accumulate": 3}, id="accumulate", marks=pytest.mark.smoke),
         pytest.param(Wide, 26, 4, {"clip_norm": 0.5}, id="clipping, unused parameters and an empty batch"),
         pytest.param(Odd, 17, 3, {}, id="one bucket"),
+        pytest.param(Reentrant, 24, 2, {"compress": "topk:1:full"}, id="compressed and reentrant"),
     ],
 )
 def test_equals_one_process_on_the_joined_batch(
@@ -209,7 +220,25 @@ def test_it_leaves_as_many_bytes_as_planned_and_some_of_them_early(tmp_path: Pat
     )
 
 
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("compress", rest_soak(["topk:0.4", "bf16", "int8", "qsgd", "blocks:0.5", "powersgd:80:0"]))
+def test_compressed_buckets_follow_the_plan_and_resume_exactly(tmp_path, compress):
+    settings = OVERLAPPED | {"pattern": AllReduce(overlap="on", compress=compress), "batch": 24, "save_every": 4}
+    expected = train(tmp_path / "once", Deep(), 2, **settings)
+    resumed = train(tmp_path, Deep(), 2, **settings, restarts=1, faults=[kill(rank=1, step=7)])
+    assert distance(resumed, expected) == 0
+    plan, result = (json.loads((tmp_path / "once/run" / name).read_text()) for name in ("plan.json", "result.json"))
+    assert "; 1 buckets" not in plan["choices"]["overlap"]
+    assert result["bytes_sent"] == pytest.approx(2 * STEPS * plan["links"][0]["bytes_per_step"], rel=0.01)
+
+
 # -- what goes wrong
+
+
+class LateReentrant(Reentrant):
+    def loss(self, model, batch):
+        model.calls = getattr(model, "calls", 0) + 1
+        return super().loss(model, batch) if model.calls > 5 else Wide.loss(self, model, batch)
 
 
 class Breaks(Wide):
@@ -227,7 +256,7 @@ def _raise(grad: Tensor) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("make", "words"),
-    [(Reentrant, "rare.* was accumulated again after it had been sent"), (Breaks, "broken in mid-backward")],
+    [(LateReentrant, "rare.* was accumulated again after it had been sent"), (Breaks, "broken in mid-backward")],
 )
 def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: type[weft.Task], words: str) -> None:
     with pytest.raises(MemberFailed, match=words):
@@ -247,7 +276,6 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
             "overlap=on is not supported here: it gains nothing within a host.* Use --link tcp, or",
         ),
         ("inprocess", "inproc", "none", "link 'inproc' .* backward pass. Use --cluster local --link tcp, or"),
-        ("local", "tcp", "int8", "compress=int8 leaves little communication to hide. Leave it at auto"),
     ],
 )
 def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress: str, words: str) -> None:

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from weft.codecs.spec import NONE
 from weft.comm.link import Link
-from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
-from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.update import Dense
-from weft.scripts.allreduce import gradient_exchange
+from weft.scripts.gradient_exchange import average, gradient_exchange
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
 
@@ -112,7 +108,6 @@ class AllReducer(Reducer):
     averages_buffers = False
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
-        self.compresses = cast(AllReduce, self.replica.ctx.pattern).compress != NONE
         self.keeps_views = ddp.gradient_as_bucket_view
         why = "a static graph may use a gradient twice" if ddp.static_graph else ""
         self.exchange = gradient_exchange(self.replica, facts, why)
@@ -127,12 +122,8 @@ class AllReducer(Reducer):
         super().reduce()
         replica = self.replica
         own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
-        if self.compresses and not self._is_finite_everywhere(own.tensors()):
-            # a non-finite value would stay in the codec's state, and GradScaler must see the overflow
-            for tensor in own.tensors():
-                tensor.fill_(math.nan)
+        if (mean := average(self.exchange, own)) is None:
             return
-        mean = self.exchange.gradients(own)
         replica.step += 1
         if not self.keeps_views:  # the script may keep references to its gradients, as it can under DDP
             sources, targets = list[Tensor](), list[Tensor]()
@@ -145,12 +136,6 @@ class AllReducer(Reducer):
             if targets:
                 torch._foreach_copy_(targets, sources)
         assign_gradients(mean, replica.params)
-
-    def _is_finite_everywhere(self, tensors: list[Tensor]) -> bool:
-        self.link.all_reduce(
-            [flag := torch.tensor([float(not all_finite(tensors))], device=self.replica.ctx.device)], op="max"
-        )
-        return not flag
 
     def close(self) -> None:
         self.exchange.close()

@@ -1,0 +1,89 @@
+"""The all-reduce of a script's gradients, which may overflow in steps that a GradScaler then skips."""
+
+from __future__ import annotations
+
+import copy
+import math
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from weft.codecs.spec import NONE
+from weft.errors import Incompatible
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
+from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.context import Resume
+from weft.patterns.facts import Facts
+from weft.patterns.training.compressed_buffers import CompressedBuffers
+from weft.patterns.training.flat_buffers import all_finite
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
+from weft.patterns.update import Update
+from weft.scripts.script_model import ScriptModel
+
+
+def gradient_exchange(replica: ScriptModel, facts: Facts, why_not_overlapped: str = "") -> GradientAllReduce:
+    """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
+    pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
+    if not (why := pattern.why_not_overlapped(facts, config, link.transport) or why_not_overlapped):
+        if pattern.compress != NONE:
+            return RevertibleAllReduce(replica, pattern.compress)
+        return OverlappedAllReduce(replica, link)
+    if pattern.overlap == "on":
+        raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
+    return GradientAllReduce(replica, link, compress=pattern.compress)
+
+
+def average(exchange: GradientAllReduce, update: Update) -> Update | None:
+    """Return the mean of all workers' gradients.
+
+    A non-finite value would stay in a codec's state, and GradScaler must see the overflow on all workers. If any worker
+    has one, a compressed exchange therefore keeps its state, fills the gradients with NaN and returns None.
+    """
+    if exchange.compress == NONE:
+        return exchange.gradients(update)
+    overflows = torch.tensor([float(not all_finite(update.tensors()))], dtype=torch.float64, device="cpu")
+    if isinstance(exchange, RevertibleAllReduce):
+        mean = exchange.gradients_unless(overflows, update)
+    else:
+        exchange.link.all_reduce([overflows])
+        mean = None if overflows else exchange.gradients(update)
+    if mean is None:
+        for tensor in update.tensors():
+            tensor.fill_(math.nan)
+    return mean
+
+
+class RevertibleAllReduce(OverlappedAllReduce):
+    """An overlapped, compressed all-reduce that keeps a copy of the codec's state from before each exchange.
+
+    The copy is needed because the first buckets are encoded before it is known whether a later one overflows.
+    """
+
+    flat: CompressedBuffers
+
+    def __init__(self, replica: ScriptModel, compress: str) -> None:
+        super().__init__(replica, replica.link, compress)
+        self._saved: list[dict[str, Any]] = []
+        self._save()
+
+    def _save(self) -> None:
+        self._saved.clear()  # frees the previous copy first
+        self._saved += copy.deepcopy([self.flat.state(), self.flat.own_state()])
+
+    def gradients_unless(self, overflows: Tensor, update: Update) -> Update | None:
+        """Exchange ``overflows`` along with the gradients. If it is nonzero anywhere, revert and return None."""
+        self._overflows = overflows
+        mean = self.gradients(update)
+        if overflows:
+            self.flat.restore(*self._saved)
+            return None
+        self._save()
+        return mean
+
+    def _exchange(self, beside: list[Tensor]) -> None:
+        super()._exchange([*beside, self._overflows])
+
+    def load(self, resume: Resume) -> None:
+        super().load(resume)
+        self._save()

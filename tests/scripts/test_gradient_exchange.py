@@ -1,0 +1,93 @@
+"""Compressed buckets in a script: when they are sent, their sums, overflows and checkpoints."""
+
+import copy
+import math
+from unittest import mock
+
+import pytest
+import torch
+from tests.support.script_workers import on_workers
+from tests.support.state_equality import assert_same
+from tests.support.tiers import rest_soak
+from torch import nn
+
+import weft
+from weft.codecs.spec import parse
+from weft.comm.link import SoloLink
+from weft.patterns.allreduce.bucketed_overlap import BucketSender
+from weft.patterns.training.compressed_buffers import CompressedBuffers
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(64, 64) for _ in range(3))).double()
+
+
+def batch(step):
+    return torch.randn(16, 64, generator=torch.Generator().manual_seed(step)).double()
+
+
+def gradients(steps, overflow_at=None):
+    """Return each step's averaged gradients, and how many buckets had left before the first layer's gradient."""
+    run, model, found, sent = weft.attach(), make_model(), [], []
+    with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):
+        model, optimizer = run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.0))
+
+    def on_gradient(grad):
+        sent.append(send.call_count)
+        return grad * math.inf if step == overflow_at and run.rank == 1 else grad
+
+    model[0].weight.register_hook(on_gradient)
+    original = BucketSender._send_next_bucket
+    for step in steps:
+        with mock.patch.object(BucketSender, "_send_next_bucket", autospec=True, side_effect=original) as send:
+            model.zero_grad()
+            run.weigh(8)
+            model(batch(step).chunk(2)[run.rank]).square().mean().backward()
+        found.append([layer.weight.grad.clone() for layer in model])
+        if step != overflow_at:
+            optimizer.step()
+    return found, sent
+
+
+@pytest.mark.ci
+@pytest.mark.multiprocess
+def test_buckets_leave_during_backward_and_match_torch_topk(tmp_path):
+    results = on_workers(lambda: gradients(range(3)), tmp_path, 2, "allreduce overlap=on compress=topk:0.25:full")
+    assert [sent for _, sent in results] == [[0, 2, 2]] * 2
+    models = [make_model(), make_model()]  # their gradients accumulate, and so hold the residual
+    for step, found in enumerate(results[0][0]):
+        expected = torch.zeros(3, 64 * 64, dtype=torch.float64)
+        for rank, model in enumerate(models):
+            model(batch(step).chunk(2)[rank]).square().mean().backward()
+            for total, layer in zip(expected, model):
+                residual = layer.weight.grad.view(-1)
+                chosen = residual.abs().topk(1024).indices
+                total[chosen] += residual[chosen] / 2
+                residual[chosen] = 0
+        torch.testing.assert_close(torch.stack(found).flatten(1), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("compress", rest_soak(["powersgd:2", "int8", "sign", "topk:0.1"], keep=2))
+def test_an_overflow_in_the_last_bucket_leaves_no_trace(tmp_path, compress):
+    pattern = f"allreduce overlap=on compress={compress}"
+    (expected, _), _ = on_workers(lambda: gradients([0, 2]), tmp_path / "clean", 2, pattern)
+    for found, _ in on_workers(lambda: gradients([0, 1, 2], overflow_at=1), tmp_path, 2, pattern):
+        assert all(grad.isnan().all() for grad in found.pop(1))
+        assert_same(found, expected)
+
+
+@pytest.mark.parametrize("compress", ["int8", "topk:0.1", "powersgd:2"])
+def test_codec_state_loads_with_other_buckets(compress):
+    params, link = dict(make_model().named_parameters()), SoloLink()
+    buckets = [["2.weight"], ["0.weight", "1.weight", "0.bias", "1.bias", "2.bias"]]
+    single, split = (
+        CompressedBuffers(params, link, parse(compress), seed=0, momentum=None, steps=0, buckets=each)
+        for each in ((), buckets)
+    )
+    single.buffers[0].normal_()
+    single.all_reduce(link, [], 0)
+    saved = copy.deepcopy([single.state(), single.own_state()])
+    split.restore(*saved)
+    torch.testing.assert_close([split.state(), split.own_state()], saved, rtol=0, atol=0)
