@@ -6,6 +6,10 @@ Encoding is compared with a straightforward torch implementation that allocates 
 full exchange is compared with torch's DDP hooks, which run unmodified in a process group of size 1. The quantization
 hook does not support Gloo, so its arithmetic is called directly.
 
+Codecs with fused kernels are also timed without them, in alternation. The last part times each codec on the shapes of a
+small and a large model, with Adam's momentum where the codec takes it over. It reports the link speed at which two
+workers save as much transfer time as the codec costs, after the warm-up and without latency or overlap.
+
 The memory bandwidth limits are the best values measured between codecs. A codec that reads its entire input cannot
 encode faster than the read limit. PowerSGD reads the input twice, and block selection reads 1% of it.
 
@@ -16,6 +20,8 @@ The last line is a JSON object:
     *_feedback_GBps: the same, including error feedback.
     *_vs_plain: straightforward encoding time / Weft's encoding time.
     *_vs_torch_hook: hook time / Weft's exchange time.
+    *_fused_speedup: exchange time without the fused kernels / with them.
+    *_pays_below_Gbps: the break-even link speed, by model and implementation.
     *_of_limit: encoding throughput as a fraction of the limit, which ignores writing the payload.
 """
 
@@ -24,9 +30,11 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from unittest import mock
 
 import torch
 from harness import Sample, machine, ratio, save
@@ -35,12 +43,16 @@ from torch import Tensor
 from weft.codecs.base import Gather, Keys
 from weft.codecs.error_feedback import CodecWrapper
 from weft.codecs.factory import build, build_codec
-from weft.codecs.spec import parse
+from weft.codecs.fused.codecs import SWITCH, load_kernels
+from weft.codecs.momentum import Momentum
+from weft.codecs.spec import is_compressed, parse
+from weft.tasks.codelm import CodeLM
 
 SIDE = 5000
 NUMEL = SIDE * SIDE
 WANTED = {"topk:0.01": 5, "int8": 9, "sign": 20, "bf16": 25, "powersgd:4": 1.5, "blocks:0.01": 100}
 SPECS = [*WANTED, "fp16", "qsgd", "randomk:0.01"]
+FUSED = ("topk:0.01", "int8", "sign", "qsgd")
 
 
 def plain_int8(x: Tensor) -> Sequence[Tensor]:
@@ -156,11 +168,41 @@ def seconds(fn: Callable[[], object]) -> float:
     return time.perf_counter() - begin
 
 
+def time_exchange(feedback: CodecWrapper, x: Tensor, given: Tensor, keys: Keys, fused: bool) -> float:
+    given.copy_(x)
+    with mock.patch.dict(os.environ, {SWITCH: str(int(fused))}):
+        return seconds(lambda: exchange(feedback, given, keys))
+
+
+def break_even(size: str, repeats: int, say: Callable[[str], None]) -> dict[str, float]:
+    """Report the link speed below which each codec pays on the gradients of `codelm`."""
+    with torch.device("meta"):
+        segments = [(n, p.shape) for n, p in CodeLM(size=size).model().named_parameters() if is_compressed(p.shape)]
+    numel = sum(shape.numel() for _, shape in segments)
+    # Each exchange gets a different window, because a constant gradient would keep hitting the same elements.
+    values = torch.randn(numel + 2 * repeats + 2, generator=torch.Generator().manual_seed(0)).pow_(3)
+    given, figures = torch.zeros(numel), {}
+    say(f"codelm {size}, {4 * numel / 1e6:.0f} MB of gradients: time per exchange, and the break-even link speed")
+    for text in SPECS:
+        feedback = build(parse(text), segments, given, momentum=Momentum(0.9, is_mean=True))
+        times: dict[str, list[float]] = {kind: [] for kind in ["torch", "fused"][: 1 + (text in FUSED)]}
+        for number, kind in enumerate(list(times) * (repeats + 1)):
+            x = values[number : number + numel]
+            times[kind].append(time_exchange(feedback, x, given, Keys(1, number, 0), kind == "fused"))
+        for kind, (_, *warm) in times.items():
+            rate = 8e-9 * (4 * numel - feedback.codec.nbytes(numel)) / Sample(warm).median
+            figures[f"{text.partition(':')[0]}_{size}_{kind}_pays_below_Gbps"] = round(rate, 1)
+            say(f"    {text:12} {kind} {Sample(warm).text(1e3, ' ms', 1)}, {rate:.1f} Gbit/s")
+    return figures
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="three repeats, under a minute")
     parser.add_argument("--save", action="store_true", help="write bench/results")
     args = parser.parse_args()
+    if load_kernels() is None:
+        raise SystemExit("This benchmark needs Numba. Run `make install` first.")
     torch.set_num_threads(1)
     where = machine()
     lines: list[str] = []
@@ -176,14 +218,21 @@ def main() -> None:
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(NUMEL, generator=generator) * torch.rand(NUMEL, generator=generator) ** 3
     out, given = torch.zeros(NUMEL), torch.zeros(NUMEL)
-    repeats = 3 if args.quick else 9
+    repeats = 3 if args.quick else 15
     machines, shown = [limits(x, out) for _ in range(3)], []
     hooks = torch_hooks()
     segments = [("w", torch.Size((SIDE, SIDE)))]
     for text in SPECS:
         codec, feedback = build_codec(parse(text), segments), build(parse(text), segments, x)
         payload = codec.encode(x, Keys(1, 0, 0)).clone()
-        times: dict[str, list[float]] = {"encode": [], "plain": [], "decode": [], "exchange": [], "hook": []}
+        times: dict[str, list[float]] = {
+            "encode": [],
+            "plain": [],
+            "decode": [],
+            "exchange": [],
+            "hook": [],
+            "torch": [],
+        }
         for number in range(-1, repeats):  # the first iteration is a warmup
             keys = Keys(1, 1 + number, 0)
             now = {
@@ -191,8 +240,9 @@ def main() -> None:
                 "plain": seconds(lambda text=text: PLAIN[text](x)),
                 "decode": seconds(lambda codec=codec, payload=payload, keys=keys: codec.add_to(out, payload, keys)),
             }
-            given.copy_(x)
-            now["exchange"] = seconds(lambda feedback=feedback, keys=keys: exchange(feedback, given, keys))
+            now["exchange"] = time_exchange(feedback, x, given, keys, fused=True)
+            if text in FUSED:
+                now["torch"] = time_exchange(feedback, x, given, keys, fused=False)
             given.copy_(x)
             if text in hooks:
                 now["hook"] = seconds(lambda text=text: hooks[text](given))
@@ -215,6 +265,11 @@ def main() -> None:
             f"{text:12} encode {speed.text()}{wanted}, decode and add {back.text()}, "
             f"exchange{with_feedback} {whole.text()}, plain / ours {gain.text()}"
         )
+        if times["torch"]:
+            speedup = ratio(Sample(times["torch"]), Sample(times["exchange"]))
+            figures[f"{name}_fused_speedup"] = round(speedup.median, 2)
+            unfused = Sample([4 * NUMEL / s / 1e9 for s in times["torch"]])
+            line += f", exchange without kernels {unfused.text()}, fused speedup {speedup.text()}"
         if times["hook"]:
             over = ratio(Sample(times["hook"]), Sample(times["exchange"]))
             figures[f"{name}_vs_torch_hook"] = round(over.median, 2)
@@ -229,6 +284,8 @@ def main() -> None:
     say(
         f"limits of this machine: read {read:.1f}, write {write:.1f}, copy {copy:.1f} GB/s; of the read limit: {shares}"
     )
+    for size in ("small",) if args.quick else ("small", "large"):
+        figures |= break_even(size, repeats, say)
     if args.save:
         for path in save("codecs", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv])):
             print(f"wrote {path}")

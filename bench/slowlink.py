@@ -12,13 +12,15 @@ Parts:
         step, the model is on the unigram plateau. Evaluation runs every 10 steps and is included. --quick (2 hosts,
         about a minute) and --steps-only instead time a few steps, without startup, evaluation or sparsifier warmup.
     losses: The loss after 300 steps with three seeds, on one host because the network does not affect it.
-    overlap: Uncompressed gradients sent during the backward pass or after it, also at 1 Gbit/s and with larger models.
+    overlap: Step times with gradients sent during the backward pass or after it, in alternating turns.
+    gigabit: Like `time`, for `--compress auto` on `codelm -t size=medium --batch 2` with two hosts at 1 Gbit/s.
     ring: Weft's uncompressed TCP ring against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two hosts.
 
-The full benchmark takes almost an hour. Finished measurements are cached in runs/slowlink, and --fresh discards them.
+The full benchmark takes over an hour. Finished measurements are cached in runs/slowlink, and --fresh discards them.
 
 The last line is a JSON object:
     vs_*: baseline seconds / Weft's seconds with the codec in OURS.
+    auto_vs_*: the same for `gigabit`. With _after_startup, both clocks start at the end of step 1.
     bytes_ratio: DDP's bytes / Weft's bytes to reach the target, as counted by the kernel (minimum over host counts).
     loss_gap: final validation loss / that of DDP - 1, averaged over seeds.
     formula_error: the error of the ring formula (maximum over host counts).
@@ -37,11 +39,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import PEERS, machine, peer_python, run, save
+from harness import PEERS, Sample, machine, peer_python, ratio, run, save
+from turns import Program, in_turns
 
 import weft
 from weft.events import read_events
@@ -56,13 +60,15 @@ OURS = "weft powersgd:4:0"  # no warmup, which would dominate the bytes sent
 DDP, FP16 = "ddp", "ddp fp16"
 SIDES = (DDP, FP16, "ddp powersgd:4", OURS, "weft topk:0.01")
 MAY_FAIL = ("ddp powersgd:4",)  # torch's hook crashes in some setups
-PARTS = ("ring", "time", "losses", "overlap")
+PARTS = ("ring", "time", "losses", "overlap", "gigabit")
+AUTO = "weft auto"
+TURNS, TURN_S = 10, 2.0
 PARTIAL = Path(__file__).parent.parent / "runs" / "slowlink"
 SOURCE = str(Path(weft.__file__).parents[1])
 ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE, "GLOO_SOCKET_IFNAME": "eth0"}
 PORT = 29400
 SILENCE_S = 90.0  # a contender that makes no step for this long has hung
-OVERLAP = (("100mbit", "small", 8, 9), ("1gbit", "small", 8, 18), ("1gbit", "medium", 4, 9))
+OVERLAP = (("1gbit", "small", 8, "none"), ("100mbit", "small", 8, "int8"), ("1gbit", "medium", 1, "int8"))
 RING_NUMEL = 6_250_000  # 25 MB
 Say = Callable[[str], None]
 
@@ -75,6 +81,10 @@ class Setup(NamedTuple):
     size: str = "wire"
     share: int = 1
     options: tuple[str, ...] = ()  # extra options for Weft
+    test_windows: int = 256
+
+
+GIGABIT = Setup(2, "1gbit", "medium", test_windows=8)  # evaluation must not dominate the time
 
 
 @dataclass
@@ -86,6 +96,7 @@ class Timed:
     marks: list[tuple[int, float, float | None]] = field(default_factory=list)
     sent: float = 0.0  # mean bytes sent per host after step 1
     failed: str = ""
+    codec: str = ""  # the choice of --compress auto
 
     def seconds_to(self, loss: float) -> float | None:
         return next((s for _, s, held_out in self.marks if held_out is not None and held_out <= loss), None)
@@ -145,6 +156,8 @@ def on_hosts(
                 timed.failed = f"{why}: {(folder / 'err-0').read_text()[-2000:]}"
                 break
             time.sleep(0.05)
+        if side == AUTO and not timed.failed:
+            timed.codec = json.loads((folder / "run" / "plan.json").read_text())["choices"]["compress"].split()[0]
     if timed.failed and side not in MAY_FAIL:
         raise SystemExit(f"{side} on {world} hosts failed: {timed.failed}")
     return timed
@@ -187,7 +200,7 @@ def start(
 
 
 def weft_command(compress: str, setup: Setup, steps: int, eval_every: int, seed: int = 0) -> list[str]:
-    options = ["-t", f"size={setup.size}", *setup.options]
+    options = ["-t", f"size={setup.size}", "-t", f"test_windows={setup.test_windows}", *setup.options]
     sizes = [
         "--batch",
         str(setup.share * setup.world),
@@ -212,7 +225,8 @@ def peer_command(hook: str, setup: Setup, steps: int, until_step: int, eval_ever
         "--seed",
         str(seed),
     ]
-    what = [str(PEERS / "slow_link.py"), TASK, "--options", json.dumps({"size": setup.size}), "--hook", hook]
+    options = json.dumps({"size": setup.size, "test_windows": setup.test_windows})
+    what = [str(PEERS / "slow_link.py"), TASK, "--options", options, "--hook", hook]
     return [*what, *sizes, "--eval-every", str(eval_every)]
 
 
@@ -394,7 +408,7 @@ def main() -> None:
         print(line, flush=True)
         lines.append(line)
 
-    say(f"{where['cpu']}, {where['cores']} cores for all hosts, torch {where['torch']}, {RATE} both ways")
+    say(f"{where['cpu']}, {where['cores']} cores for all hosts, torch {where['torch']}, {RATE} unless noted")
     figures: dict[str, float] = {}
     if args.quick:
         figures = steps_only([2], (DDP, FP16, OURS), (4, 20), lambda name, measure: measure(), say)
@@ -408,10 +422,13 @@ def main() -> None:
             figures |= end_to_end(args.hosts, args.sides, kept, say)
         if "overlap" in args.only:
             figures |= report_overlap(kept, say)
+        if "gigabit" in args.only:
+            figures |= report_gigabit(kept, say)
         if "losses" in args.only:
             figures |= report_losses(args.hosts, args.sides, kept, say)
     if args.save:
-        for path in save("slowlink", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv])):
+        parts = () if args.only is PARTS else args.only
+        for path in save("slowlink", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv]), parts):
             print(f"wrote {path}")
     print(json.dumps(figures))
 
@@ -428,26 +445,29 @@ def report_ring(worlds: Sequence[int], kept: Callable[..., Any], say: Say) -> di
     return {"formula_error": round(max(errors), 4)}
 
 
+def race(
+    setup: Setup, sides: Sequence[str], name: str, kept: Callable[..., Any], say: Say
+) -> tuple[dict[str, Timed], float]:
+    """Run DDP for TARGET_STEP steps, and the others until they reach its loss. Return the runs and that loss."""
+    found: dict[str, Timed] = {}
+    target = float("-inf")
+
+    def measure(side: str) -> dict[str, Any]:
+        return asdict(on_hosts(side, setup, STEPS, TARGET_STEP if side == DDP else STEPS, target, EVAL_EVERY))
+
+    for side in dict.fromkeys([DDP, *sides]):
+        found[side] = timed = Timed(**kept(f"{name} {side}", partial(measure, side)))
+        if side == DDP:
+            target = next(loss for step, _, loss in timed.marks if step == TARGET_STEP and loss is not None)
+        say(describe(timed, target))
+    return found, target
+
+
 def end_to_end(worlds: Sequence[int], sides: Sequence[str], kept: Callable[..., Any], say: Say) -> dict[str, float]:
     figures: dict[str, float] = {}
     ratios = []
     for world in worlds:
-        found: dict[str, Timed] = {}
-        target = float("-inf")
-        for side in [DDP, *(s for s in sides if s != DDP)]:
-            until = TARGET_STEP if side == DDP else STEPS
-            timed = Timed(
-                **kept(
-                    f"time {world} {side}",
-                    lambda side=side, until=until, target=target, world=world: asdict(
-                        on_hosts(side, Setup(world), STEPS, until, target, EVAL_EVERY)
-                    ),
-                )
-            )
-            found[side] = timed
-            if side == DDP:
-                target = next(loss for step, _, loss in timed.marks if step == TARGET_STEP and loss is not None)
-            say(describe(timed, target))
+        found, target = race(Setup(world), sides, f"time {world}", kept, say)
         base = found[DDP].seconds_to(target)  # validation loss is noisy, so DDP may reach the target earlier
         assert base is not None
         for side, timed in found.items():
@@ -466,7 +486,7 @@ def end_to_end(worlds: Sequence[int], sides: Sequence[str], kept: Callable[..., 
 
 
 def describe(timed: Timed, target: float) -> str:
-    head = f"{timed.world} hosts, {timed.side}: "
+    head = f"{timed.world} hosts, {timed.side}{f' ({timed.codec})' * bool(timed.codec)}: "
     if timed.failed:
         return head + "failed, " + timed.failed.strip().splitlines()[-1][:200]
     seconds = timed.seconds_to(target)
@@ -511,26 +531,47 @@ def steps_only(
     return figures
 
 
-def report_overlap(kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    """Compare uncompressed Weft with and without overlapping communication and the backward pass."""
-    figures: dict[str, float] = {}
-    for rate, size, share, num in OVERLAP:
-        step_s = {}
-        for overlap in ("off", "on"):
-            setup = Setup(2, rate, size, share, ("-o", f"overlap={overlap}", "-t", "test_windows=2"))
-            timed = Timed(
-                **kept(
-                    f"overlap {rate} {size} {overlap}",
-                    lambda setup=setup, num=num: asdict(on_hosts("weft none", setup, num, num)),
-                )
+def steps_in_turns(contenders: Sequence[tuple[str, Setup]], warmup: int = 3) -> list[list[float]]:
+    """Return each contender's step time in each turn. Every contender has its own hosts."""
+    with ExitStack() as at_end:
+
+        def program(side: str, setup: Setup) -> Program:
+            folder = Path(at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-bench-")))
+            members = at_end.enter_context(hosts(setup.world, rate=setup.rate))
+            setup = setup._replace(options=(*setup.options, "--deadline", "900"))  # it is frozen between turns
+            read = read_weft if side.startswith("weft") else read_peer
+            return Program(
+                lambda: list(start(side, setup, members, folder, 10_000, 10_000, float("-inf"), 10_000)),
+                lambda: [(at, step) for step, at, _ in read(folder)],
             )
-            step_s[overlap] = timed.step_s(num // 3)
-        gain = step_s["off"] / step_s["on"]
-        figures[f"overlap_{size}_{rate}"] = round(gain, 3)
+
+        return in_turns([program(*each) for each in contenders], warmup, TURNS, TURN_S)
+
+
+def report_overlap(kept: Callable[..., Any], say: Say) -> dict[str, float]:
+    """Compare Weft with and without overlapping communication and the backward pass."""
+    figures: dict[str, float] = {}
+    for rate, size, share, codec in OVERLAP:
+        pair = [(f"weft {codec}", Setup(2, rate, size, share, ("-o", f"overlap={each}"))) for each in ("off", "on")]
+        off, on = map(Sample, kept(f"overlap {rate} {size} {codec}", partial(steps_in_turns, pair)))
+        figures[f"overlap_{size}_{rate}_{codec}"] = round(ratio(off, on).median, 3)
         say(
-            f"2 hosts at {rate}, {size}, {share} sequences each, uncompressed: {step_s['off']:.3f} s a step, with overlap "
-            f"{step_s['on']:.3f} s: {gain:.2f} times as fast"
+            f"2 hosts at {rate}, {size}, {share} sequences each, compress={codec}: {off.text(1, ' s', 3)} per step, "
+            f"with overlap {on.text(1, ' s', 3)}, speedup {ratio(off, on).text()}"
         )
+    return figures
+
+
+def report_gigabit(kept: Callable[..., Any], say: Say) -> dict[str, float]:
+    """Compare the time to a loss of `--compress auto` with that of DDP and its hooks."""
+    say(f"2 hosts at {GIGABIT.rate}, {GIGABIT.size}, {GIGABIT.share} sequence each")
+    found, target = race(GIGABIT, (AUTO, FP16, "ddp powersgd:4"), "gigabit", kept, say)
+    ours, figures = found.pop(AUTO), {}
+    for side, timed in found.items():
+        if (seconds := ours.seconds_to(target)) and (theirs := timed.seconds_to(target)):
+            name = f"auto_vs_{side.split()[-1].partition(':')[0]}"
+            figures[name] = round(theirs / seconds, 2)
+            figures[f"{name}_after_startup"] = round((theirs - timed.marks[0][1]) / (seconds - ours.marks[0][1]), 2)
     return figures
 
 

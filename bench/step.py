@@ -135,7 +135,8 @@ def main() -> None:
         if case.name == STARTUP_OF:
             ratios["startup_vs_torchrun"] = report_startup(ours, theirs, say)
     if args.save:
-        for path in save("step", where, lines, {"ratios": ratios, "samples": samples}, " ".join(["python", *sys.argv])):
+        figures = {"ratios": ratios, "samples": samples}
+        for path in save("step", where, lines, figures, " ".join(["python", *sys.argv]), args.only or ()):
             print(f"wrote {path}")
     print(json.dumps(ratios))
 
