@@ -21,12 +21,12 @@ from torch.utils.hooks import RemovableHandle
 from weft.comm.link import WORLD, Link
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, Mismatch
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.context import Resume, StepReport
 from weft.patterns.facts import Facts
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
 from weft.patterns.training.traffic_meter import Meter
-from weft.scripts.allocator import reuse_memory_between_steps
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import LocalBatch, are_close, checksum_of_samples, mark, marked_in, moved

@@ -16,6 +16,7 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
@@ -59,6 +60,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
 
     at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(step_on_scores, replica.schedule))
     memory, watched = replica.memory, min(ctx.total_steps, replica.step + MEMORY_STEPS)
+    # A split model has its own settings, and in-process workers share the allocator with the user's program.
+    tunes_allocator = not ctx.pattern.capabilities.splits_model and ctx.config.cluster != "inprocess"
     with contextlib.closing(exchange):
         ended = replica.step == ctx.total_steps or bool(replica.why_ended)
         # The run may have resumed before this step's evaluation, pause or stop.
@@ -86,6 +89,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 if ended or exchange.stop or replica.step == watched:
                     report.memory = (memory.peak_bytes, memory.held_bytes)
                     memory = None
+            if replica.step == watched and tunes_allocator:
+                reuse_memory_between_steps(ctx.device.type, ctx.config.pattern)
             yield SafePoint(
                 replica.step,
                 exchange.stop,

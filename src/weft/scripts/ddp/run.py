@@ -22,8 +22,8 @@ from torch.utils.hooks import RemovableHandle
 from weft.comm.link import Link, all_gather_object
 from weft.cost import ring_all_reduce_bytes
 from weft.errors import DeadlineExceeded, Incompatible
+from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
-from weft.scripts.allocator import reuse_memory_between_steps
 from weft.scripts.connection import connect_later
 from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import Coordinator, LocalModel, Reason

@@ -1,4 +1,4 @@
-"""A script's workers keep freed memory only where that is wanted."""
+"""Workers keep freed memory only where that is wanted."""
 
 from unittest.mock import Mock
 
@@ -8,7 +8,7 @@ from tests.support.ddp_scripts import source
 from tests.support.script_workers import from_source, on_workers
 
 import weft
-from weft.scripts import allocator
+from weft.machine import allocator
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The memory allocator's settings for a script's workers."""
+"""The memory allocator's settings for workers that hold a full model."""
 
 from __future__ import annotations
 
