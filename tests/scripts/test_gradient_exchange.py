@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
-from tests.support.script_workers import on_workers
+from tests.support.script_workers import init_process_group, on_workers
 from tests.support.state_equality import assert_same
 from tests.support.tiers import rest_soak
 from torch import nn
@@ -91,3 +91,43 @@ def test_codec_state_loads_with_other_buckets(compress):
     saved = copy.deepcopy([single.state(), single.own_state()])
     split.restore(*saved)
     torch.testing.assert_close([split.state(), split.own_state()], saved, rtol=0, atol=0)
+
+
+def clips_in_hooks(model, call, x, step):
+    def clip(p):
+        p.grad.clamp_(-1e-4, 1e-4)
+
+    if step == 0:
+        model[2].weight.register_post_accumulate_grad_hook(clip)
+    call(x).square().mean().backward()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("backward", "is_attached"),
+    [
+        (clips_in_hooks, False),
+    ],
+)
+def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):
+    """The layers consist of whole int8 blocks, so the buckets do not affect rounding."""
+
+    def script():
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):
+            if is_attached:
+                rank, (call, optimizer) = weft.attach().rank, weft.attach().prepare(model, optimizer)
+            else:
+                init_process_group()
+                rank, call = torch.distributed.get_rank(), nn.parallel.DistributedDataParallel(model)
+        for step in range(4):
+            if is_attached:
+                weft.attach().weigh(8)
+            optimizer.zero_grad()
+            backward(model, call, batch(step).chunk(2)[rank], step)
+            optimizer.step()
+        return model.state_dict()
+
+    on, off = (on_workers(script, tmp_path / x, 2, f"allreduce compress=int8 overlap={x}") for x in ("on", "off"))
+    assert_same(on, off)

@@ -50,8 +50,10 @@ class BucketSender:
         # Reentrant checkpointing can accumulate a gradient several times in one pass. The first pass therefore sends
         # nothing early, and finds out how many buckets are safe to send.
         self.is_first_pass, self.num_early = True, len(flat.buckets) - 1
-        for name in flat.views:
-            replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name))
+        self.hook_ids = {
+            name: replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name)).id
+            for name in flat.views
+        }
 
     def watch(self) -> None:
         if self.started:  # the previous pass failed, and its buffers may still be in use
@@ -64,6 +66,8 @@ class BucketSender:
         """Copy a gradient that autograd has finished accumulating, and send any buckets that are now complete."""
         if not self.watching or p.grad is None or p.grad.is_sparse:
             return
+        if max(p._post_accumulate_grad_hooks or ()) != self.hook_ids[name]:
+            return  # a later hook may still change the gradient, so it is copied after the backward pass
         number = self.bucket_of[name]
         if number < self.num_sent:
             self.watching = False
