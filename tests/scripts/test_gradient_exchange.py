@@ -102,11 +102,19 @@ def clips_in_hooks(model, call, x, step):
     call(x).square().mean().backward()
 
 
+def retries_after_an_error(model, call, x, step):
+    with model[0].weight.register_hook(mock.Mock(side_effect=MemoryError)), pytest.raises(MemoryError):
+        call(x).square().mean().backward()
+    model.zero_grad()
+    call(x).square().mean().backward()
+
+
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("backward", "is_attached"),
     [
         (clips_in_hooks, False),
+        (retries_after_an_error, False),
     ],
 )
 def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):

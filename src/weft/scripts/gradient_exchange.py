@@ -66,6 +66,14 @@ class RevertibleAllReduce(OverlappedAllReduce):
         super().__init__(replica, replica.link, compress)
         self._saved: list[dict[str, Any]] = []
         self._save()
+        replica.before_last_backward = self._watch
+
+    def _watch(self) -> None:
+        """Start a backward pass, and revert any buckets that an unfinished pass has encoded."""
+        is_unfinished = bool(self.sender.started)
+        self.sender.watch()
+        if is_unfinished:
+            self.flat.restore(*self._saved)
 
     def _save(self) -> None:
         self._saved.clear()  # frees the previous copy first
