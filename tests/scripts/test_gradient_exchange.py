@@ -10,6 +10,7 @@ from tests.support.script_workers import init_process_group, on_workers
 from tests.support.state_equality import assert_same
 from tests.support.tiers import rest_soak
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.codecs.spec import parse
@@ -109,12 +110,18 @@ def retries_after_an_error(model, call, x, step):
     call(x).square().mean().backward()
 
 
+def ends_in_a_reentrant_checkpoint(model, call, x, step):
+    x = checkpoint(model[2], x.requires_grad_(), use_reentrant=True)
+    checkpoint(model[0], model[2](model[1](x)), use_reentrant=True).square().mean().backward()
+
+
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("backward", "is_attached"),
     [
         (clips_in_hooks, False),
         (retries_after_an_error, False),
+        (ends_in_a_reentrant_checkpoint, True),
     ],
 )
 def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):

@@ -47,9 +47,10 @@ class BucketSender:
         self.bucket_of = {name: number for number, names in enumerate(flat.buckets) for name in names}
         self.num_sent = 0  # number of buckets sent in this step
         self.started: list[tuple[Exchanging, list[Tensor] | None]] = []
-        # Reentrant checkpointing can accumulate a gradient several times in one pass. The first pass therefore sends
+        # Reentrant checkpointing can accumulate a gradient several times in one pass. The first step therefore sends
         # nothing early, and finds out how many buckets are safe to send.
-        self.is_first_pass, self.num_early = True, len(flat.buckets) - 1
+        self.first_step: int | None = None
+        self.num_early = len(flat.buckets) - 1
         self.hook_ids = {
             name: replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name)).id
             for name in flat.views
@@ -82,7 +83,10 @@ class BucketSender:
             return
         self.arrived.add(name)
         self.missing[number] -= 1
-        while not self.is_first_pass and self.num_sent < self.num_early and not self.missing[self.num_sent]:
+        if self.first_step in (None, self.replica.step):
+            self.first_step = self.replica.step
+            return
+        while self.num_sent < self.num_early and not self.missing[self.num_sent]:
             self._send_next_bucket()
 
     def _send_next_bucket(self) -> None:
@@ -98,7 +102,6 @@ class BucketSender:
     def finish(self, beside: Sequence[Tensor]) -> None:
         """Send the remaining buckets and the tensors ``beside``, and wait for all sums."""
         self.watching = False
-        self.is_first_pass &= not self.arrived
         while self.num_sent < len(self.flat.buckets) - 1:
             self._send_next_bucket()
         if isinstance(self.background, AsyncAllReduce):
