@@ -115,6 +115,11 @@ def ends_in_a_reentrant_checkpoint(model, call, x, step):
     checkpoint(model[0], model[2](model[1](x)), use_reentrant=True).square().mean().backward()
 
 
+def communicates_during_backward(model, call, x, step):
+    with model[1].weight.register_hook(lambda grad: grad / weft.attach().mean(grad.norm())):
+        call(x).square().mean().backward()
+
+
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("backward", "is_attached"),
@@ -122,6 +127,7 @@ def ends_in_a_reentrant_checkpoint(model, call, x, step):
         (clips_in_hooks, False),
         (retries_after_an_error, False),
         (ends_in_a_reentrant_checkpoint, True),
+        (communicates_during_backward, True),
     ],
 )
 def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
 from weft.errors import Incompatible
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.context import Resume
 from weft.patterns.training.collected_gradients import assign_gradients
 from weft.resilience.state_broadcast import broadcast_state
@@ -40,6 +41,8 @@ class AllReduceTraining(Synchronous):
             self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
         self._hooked |= replica.params.keys()
         self.exchange = gradient_exchange(replica, self.facts)
+        if isinstance(self.exchange, OverlappedAllReduce):
+            self.lockstep.wait_for_link = self.exchange.sender.release_link
 
     def set_factor(self, factor: float) -> None:
         super().set_factor(factor)

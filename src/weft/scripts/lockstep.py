@@ -75,6 +75,8 @@ class Lockstep:
     def use(self, link: Link) -> None:
         """Exchange positions over ``link`` from now on. All workers must call this together."""
         self.link = link
+        #: Waits until no other thread uses the link. A hook or a checkpointed function can call Weft during backward.
+        self.wait_for_link: Callable[[], None] = lambda: None
         with torch.device("cpu"), torch.inference_mode(False):  # the script may have changed both defaults
             self._buffer = link.allocate(link.world * len(Position._fields), torch.float64)
         self._rows = self._buffer.numpy().reshape(link.world, -1)
@@ -87,6 +89,7 @@ class Lockstep:
         """
         if self.link.world == 1 or self.skipping:
             return [detail]
+        self.wait_for_link()
         rows = self._rows
         while True:
             rows.fill(0.0)

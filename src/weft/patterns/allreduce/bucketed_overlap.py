@@ -99,6 +99,11 @@ class BucketSender:
             self.started.append((exchanging, answer))
         self.num_sent += 1
 
+    def release_link(self) -> None:
+        """Wait for the buckets in flight, so that the caller can use the link within the backward pass."""
+        if self.started and isinstance(self.background, AsyncAllReduce):
+            self.background.join()
+
     def finish(self, beside: Sequence[Tensor]) -> None:
         """Send the remaining buckets and the tensors ``beside``, and wait for all sums."""
         self.watching = False
