@@ -62,3 +62,15 @@ def test_a_resume_keeps_the_microbatches(
     monkeypatch.setattr(GRAIN, GRAIN_BYTES)
     weft.resume(run, task=Dropped())
     assert distance(final_parameters(run), truth) == 0
+
+
+class FedBack(Regression):
+    def loss(self, model: Any, batch: Any) -> Any:
+        x, y = batch
+        return super().loss(model, (model[0](x + model(x))[:, :6], y))
+
+
+def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GRAIN, GRAIN_BYTES)
+    truth = train_plainly(FedBack(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), truth) <= 1e-9

@@ -94,6 +94,16 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
                 module.set_modules_to_backward_prefetch([module])
 
 
+def keep_gathered_during_backward(model: FSDPModule) -> None:
+    """Make the root reduce its gradients and free its parameters only when the whole backward pass has ended.
+
+    By default, FSDP does so once the gradient reaches the model's input. That is too early if the input was computed
+    by one of the model's own layers.
+    """
+    for group in model._get_fsdp_state()._fsdp_param_groups:
+        vars(group)["_register_post_backward_hook"] = lambda args, kwargs: (args, kwargs)
+
+
 class ScratchBuffer:
     """Reusable memory for FSDP's all-gather outputs and reduce-scatter inputs, which avoids an allocation per block.
 

@@ -27,7 +27,7 @@ from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
-from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
+from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks, keep_gathered_during_backward
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 
@@ -105,6 +105,8 @@ class ModelPartitioner:
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
+        if not blocks:
+            keep_gathered_during_backward(cast(FSDPModule, model))
 
     def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
         """Give all workers the same values, and drop other workers' parameters before any of them stays on a GPU."""
