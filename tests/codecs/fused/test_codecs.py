@@ -154,6 +154,11 @@ def test_unsuitable_tensors_use_torch(monkeypatch):
         codecs.kernels_for(x)
 
 
+def test_any_error_in_importing_numba_falls_back_to_torch():
+    with mock.patch("importlib.import_module", side_effect=AttributeError), pytest.warns(match="Cannot load"):
+        assert codecs.load_kernels.__wrapped__() is None
+
+
 def test_a_missing_numba_is_silent_and_a_broken_one_warns(monkeypatch, recwarn):
     monkeypatch.setitem(sys.modules, "weft.codecs.fused.kernels", None)
     with pytest.warns(UserWarning, match="Cannot load the fused codec kernels"):

@@ -36,7 +36,7 @@ def load_kernels() -> Any:
         return None
     try:
         return importlib.import_module("weft.codecs.fused.kernels")
-    except (ImportError, OSError) as error:
+    except Exception as error:  # for example, Numba raises AttributeError if it finds a folder named "coverage"
         warnings.warn(
             f"Cannot load the fused codec kernels ({error}), so compression uses slower torch code. Install Weft with "
             f"its `fast` extra, or set {SWITCH}=0 to silence this warning.",
