@@ -21,11 +21,11 @@ from weft.patterns.training.compressed_buffers import CompressedBuffers
 
 def make_model():
     torch.manual_seed(0)
-    return nn.Sequential(*(nn.Linear(64, 64) for _ in range(3))).double()
+    return nn.Sequential(*(nn.Linear(64, 64, dtype=torch.float64) for _ in range(3)))
 
 
 def batch(step):
-    return torch.randn(16, 64, generator=torch.Generator().manual_seed(step)).double()
+    return torch.randn(16, 64, generator=torch.Generator().manual_seed(step), dtype=torch.float64)
 
 
 def gradients(steps, overflow_at=None):
