@@ -6,10 +6,11 @@ from unittest import mock
 
 import pytest
 import torch
-from tests.support.script_workers import on_workers
+from tests.support.script_workers import init_process_group, on_workers
 from tests.support.state_equality import assert_same
 from tests.support.tiers import rest_soak
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.codecs.spec import parse
@@ -24,7 +25,7 @@ def make_model():
 
 
 def batch(step):
-    return torch.randn(16, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(step))
+    return torch.randn(16, 64, generator=torch.Generator().manual_seed(step), dtype=torch.float64)
 
 
 def gradients(steps, overflow_at=None):
@@ -91,3 +92,63 @@ def test_codec_state_loads_with_other_buckets(compress):
     saved = copy.deepcopy([single.state(), single.own_state()])
     split.restore(*saved)
     torch.testing.assert_close([split.state(), split.own_state()], saved, rtol=0, atol=0)
+
+
+def clips_in_hooks(model, call, x, step):
+    def clip(p):
+        p.grad.clamp_(-1e-4, 1e-4)
+
+    if step == 0:
+        model[2].weight.register_post_accumulate_grad_hook(clip)
+    call(x).square().mean().backward()
+
+
+def retries_after_an_error(model, call, x, step):
+    with model[0].weight.register_hook(mock.Mock(side_effect=MemoryError)), pytest.raises(MemoryError):
+        call(x).square().mean().backward()
+    model.zero_grad()
+    call(x).square().mean().backward()
+
+
+def ends_in_a_reentrant_checkpoint(model, call, x, step):
+    x = checkpoint(model[2], x.requires_grad_(), use_reentrant=True)
+    checkpoint(model[0], model[2](model[1](x)), use_reentrant=True).square().mean().backward()
+
+
+def communicates_during_backward(model, call, x, step):
+    with model[1].weight.register_hook(lambda grad: grad / weft.attach().mean(grad.norm())):
+        call(x).square().mean().backward()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("backward", "is_attached"),
+    [
+        (clips_in_hooks, False),
+        (retries_after_an_error, False),
+        (ends_in_a_reentrant_checkpoint, True),
+        (communicates_during_backward, True),
+    ],
+)
+def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):
+    """The layers consist of whole int8 blocks, so the buckets do not affect rounding."""
+
+    def script():
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):
+            if is_attached:
+                rank, (call, optimizer) = weft.attach().rank, weft.attach().prepare(model, optimizer)
+            else:
+                init_process_group()
+                rank, call = torch.distributed.get_rank(), nn.parallel.DistributedDataParallel(model)
+        for step in range(4):
+            if is_attached:
+                weft.attach().weigh(8)
+            optimizer.zero_grad()
+            backward(model, call, batch(step).chunk(2)[rank], step)
+            optimizer.step()
+        return model.state_dict()
+
+    on, off = (on_workers(script, tmp_path / x, 2, f"allreduce compress=int8 overlap={x}") for x in ("on", "off"))
+    assert_same(on, off)
