@@ -73,9 +73,7 @@ def measure(
         if agree(time.perf_counter() - begun) > budget_s and len(runs) >= 2:
             break
         runs.append(_run(feedback, x, Keys(0, len(runs), 0), world))
-        if len(runs) == 1:
-            begun = time.perf_counter()
-    warm = runs[1:]  # the first run includes page faults, and loads or compiles any kernels
+    warm = runs[1:]  # the first run includes page faults
     return CodecSpeed(
         statistics.median(run.encode_s for run in warm),
         statistics.median(run.decode_s for run in warm),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Segments
+from weft.codecs.base import Codec, GatheredCodec, Keys, Segments
 from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, MomentumCorrection
-from weft.codecs.fused.codecs import FusedInt8, FusedQsgd, FusedSign, FusedTopK
+from weft.codecs.fused.codecs import MIN_NUMEL, FusedInt8, FusedQsgd, FusedSign, FusedTopK, kernels_for
 from weft.codecs.half_precision import Cast
-from weft.codecs.momentum import Momentum
+from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.powersgd import PowerSgd
 from weft.codecs.sparsify import RandomBlocks, RandomK, Sparsifier
 from weft.codecs.spec import CODECS, Spec
@@ -39,6 +40,20 @@ def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
     raise UnknownName.of("codec", spec.name, list(CODECS))
 
 
+def preload_kernels(spec: Spec, like: Tensor, momentum: Momentum | None = None) -> None:
+    """Load or compile the kernels that a codec uses on ``like``, so that this does not count as training time."""
+    shape = torch.Size([MIN_NUMEL])
+    codec, keys = build_codec(spec, [("", shape)]), Keys(0, 0, 0)
+    if not isinstance(codec, GatheredCodec) or not kernels_for(like):
+        return
+    x, residual = like.new_zeros(2, *shape)
+    codec.decode(codec.encode(x, keys), x, keys)
+    if momentum is not None and isinstance(codec, Sparsifier):
+        codec.encode_with_momentum(x, residual, RunningMomentum(momentum, x), keys)
+    else:
+        codec.encode_with_feedback(x, residual, keys)
+
+
 def build(
     spec: Spec, segments: Segments, like: Tensor, *, seed: int = 0, momentum: Momentum | None = None, warmup: int = 0
 ) -> CodecWrapper:
@@ -50,6 +65,7 @@ def build(
         warmup: Number of exchanges until the codec reaches its target compression.
     """
     codec = build_codec(spec, segments, seed)
+    preload_kernels(spec, like, momentum)
     if not codec.biased:
         return CodecWrapper(codec)
     if momentum is not None and spec.takes_momentum:

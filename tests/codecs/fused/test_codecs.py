@@ -1,6 +1,7 @@
 """The fused kernels against the plain torch codecs, and the codec invariants within and across the two."""
 
 import copy
+import importlib
 import math
 import os
 import subprocess
@@ -15,7 +16,7 @@ from tests.support.tiers import rest_full, rest_soak
 
 from weft.codecs.base import Keys
 from weft.codecs.factory import build, build_codec
-from weft.codecs.fused import codecs
+from weft.codecs.fused import codecs, compiler
 from weft.codecs.momentum import Momentum
 from weft.codecs.spec import parse
 from weft.errors import ConfigError
@@ -142,6 +143,16 @@ def test_damaged_topk_payloads_are_rejected(fused):
         with pytest.raises(ValueError, match="declares a block with -"):
             codec.add_to(out, payload, KEYS)
     assert not out.any()
+
+
+@pytest.mark.parametrize(("spec", "momentum"), [*((spec, None) for spec in SPECS), ("topk:0.01", Momentum(0.9))])
+def test_kernels_are_loaded_before_the_first_exchange(spec, momentum):
+    importlib.reload(codecs.load_kernels())  # forgets the loaded kernels
+    with implementation(True):
+        worker = build(parse(spec), SEGMENTS, x := gradient(0), momentum=momentum)
+        with mock.patch.object(compiler, "_compile", wraps=compiler._compile) as compile_kernel:
+            exchange_all([worker.exchange(x, KEYS, 1)])
+    compile_kernel.assert_not_called()
 
 
 def test_unsuitable_tensors_use_torch(monkeypatch):

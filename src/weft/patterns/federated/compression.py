@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.codecs.base import Codec, Keys
-from weft.codecs.factory import build_codec
+from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.data.seeding import key_int
 from weft.patterns.federated.client_state import ClientState
@@ -58,6 +58,7 @@ class ClientCompression:
             self.parts.append(Part([k for k, _, _ in own], codec))
             like = large[0][2]
             held[str(dtype)] = torch.zeros(sum(s.numel() for _, _, s in own), dtype=dtype, device=like.device)
+            preload_kernels(spec, held[str(dtype)])
         #: The error-feedback residuals of each client, by part.
         self.unsent = ClientState(held) if feedback and spec.choice.biased else None
         self.nothing = list(held.values())

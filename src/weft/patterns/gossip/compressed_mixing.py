@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Keys
-from weft.codecs.factory import build_codec
+from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import Spec, is_compressed
 from weft.comm.link import Link
 from weft.patterns.training.flat_buffers import FlatBuffers
@@ -40,6 +40,8 @@ class CompressedMixing:
             k: build_codec(spec, [(name, view.shape) for name, view in flat.views.items() if flat.places[name][0] == k])
             for k in kinds
         }
+        for k in kinds:
+            preload_kernels(spec, flat.buffers[k])
         self.begin()
 
     def begin(self) -> None:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, Keys
-from weft.codecs.factory import build_codec
+from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
@@ -53,7 +53,8 @@ class ShardCompressor:
                 numel, codec, wire = sum(numel for _, numel in held), None, dtype
                 if is_encoded:
                     codec = build_codec(spec, [(names[k], torch.Size([n])) for k, n in held])
-                    wire = codec.encode(torch.zeros(numel, dtype=dtype), self.keys(0, 0)).dtype
+                    preload_kernels(spec, zeros := torch.zeros(numel, dtype=dtype))
+                    wire = codec.encode(zeros, self.keys(0, 0)).dtype
                 self.runs.append(CodecSpan(begin, numel, dtype, codec, wire))
                 begin += numel * dtype.itemsize
         self.residuals: dict[int, Tensor] = {}  # error-feedback residuals, by span
