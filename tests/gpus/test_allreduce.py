@@ -62,7 +62,13 @@ class Normalized(Regression):
         pytest.param(Regression(), AllReduce(), {"workers": 1}, id="one-worker"),
         pytest.param(Regression(), AllReduce(), {"balance": "auto"}, id="balanced"),
         pytest.param(Wide(), AllReduce(), {"steps": 2}, id="buckets"),
-        pytest.param(Wide(), AllReduce(overlap="on", compress="topk:1:full"), {"steps": 3}, id="gathered-buckets"),
+        pytest.param(
+            Wide(),
+            AllReduce(overlap="on", compress="topk:1:full"),
+            {"steps": 3},
+            marks=pytest.mark.ci,
+            id="gathered-buckets",
+        ),
         pytest.param(
             Wide(),
             AllReduce(overlap="on", compress="blocks:1"),
