@@ -21,6 +21,7 @@ from weft.codecs.spec import warmup_value
 BLOCK = 1 << 16  # an offset within a block fits in 16 bits
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its masks stay in the cache
 SAMPLED_HITS = 400  # expected number of top-k elements in the sample from which the threshold is estimated
+MAX_SAMPLE = 100_000  # approximate limit on the size of that sample, which matters for very small ratios
 SLACK = 1.15  # aim for this many times k candidates above the threshold
 
 Array = np.ndarray[Any, Any]
@@ -220,7 +221,8 @@ def largest(x: Array, k: int, plus: Array | None = None, scan: Scan = above) -> 
     from a sample are ranked. ``scan`` finds these elements. Ties go to the lower index.
     """
     n = len(x)
-    every = slice(None, None, k // SAMPLED_HITS | 1)  # an even stride would skip most columns of a typical matrix
+    stride = max(k // SAMPLED_HITS, n // MAX_SAMPLE) | 1  # an even stride would skip most columns of a typical matrix
+    every = slice(None, None, stride)
     sample = np.abs(x[every] if plus is None else x[every] + plus[every])
     wanted = int(SLACK * k / n * len(sample)) + 3
     while True:
