@@ -16,7 +16,7 @@ from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.momentum import Momentum
 from weft.codecs.selection import ExchangeOption, LinkRow
-from weft.codecs.spec import NONE, is_compressed
+from weft.codecs.spec import NONE
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
@@ -186,9 +186,9 @@ def measure_codec(
     option = partial(
         ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
     )
-    large = compressed_shapes(facts)
-    if compress == NONE or not large:
+    if compress == NONE or not (plan := CompressionPlan(compress, facts)).large:
         return option(rounds=rounds(order, [sum(facts.gradient_bytes.values())]))
+    large = [(p.name, p.shape) for p in plan.large]
     segments = benchmark.sample_segments(large, MAX_NUMEL[order.thorough])
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
 
@@ -207,7 +207,7 @@ def measure_codec(
         budget_s=BUDGET_S[order.thorough],
         agree=agree,
     )
-    sums, gathered = CompressionPlan(compress, facts).collectives()
+    sums, gathered = plan.collectives()
     arrivals = world if took.gathers else 1
     return option(
         rounds=rounds(order, sums, len(gathered)),
@@ -215,11 +215,6 @@ def measure_codec(
         decode_s=agree(took.decode_s) * share * arrivals,
         arrivals=arrivals,
     )
-
-
-def compressed_shapes(facts: Facts) -> list[tuple[str, tuple[int, ...]]]:
-    """Return the names and shapes of the parameters that a codec compresses."""
-    return [(p.name, p.shape) for p in facts.params if p.trainable and not p.sparse and is_compressed(p.shape)]
 
 
 def rounds(order: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
