@@ -28,7 +28,7 @@ class RunningMomentum:
         self.momentum, self.velocity, self.steps = momentum, torch.zeros_like(like), 0
 
     def advance(self) -> tuple[float, float, float]:
-        """Count a step, and return its decay of the buffer, weight of the gradient and bias correction."""
+        """Increment the step count, and return the decay factor, the gradient weight and the bias correction."""
         self.steps += 1
         decay = self.momentum.factor
         return (decay, 1 - decay, 1 / (1 - decay**self.steps)) if self.momentum.is_mean else (decay, 1.0, 1.0)

@@ -25,7 +25,7 @@ from weft.codecs.sparsify import BLOCK, Array, Indices, TopK, num_kept, scaled
 from weft.errors import ConfigError
 
 SWITCH = "WEFT_FUSED_CODECS"
-MIN_NUMEL = 1 << 18  # smaller tensors do not repay the time to load Numba
+MIN_NUMEL = 1 << 18  # for smaller tensors, loading Numba costs more time than the kernels save
 PIECE = 1 << 16  # elements that stay in the L2 cache while all ranks' payloads are added to them
 
 

@@ -28,7 +28,7 @@ def plain_bucket_bytes(config: Config, device: str) -> int:
 
 
 def scale_for_codec(nbytes: int, facts: Facts, compress: str) -> int:
-    """Return the bytes of gradients that compress to ``nbytes``.
+    """Return the uncompressed bucket size whose payload has about ``nbytes`` bytes.
 
     Buckets grow only up to DDP's size, because a strong codec would otherwise put the whole model into one.
     """

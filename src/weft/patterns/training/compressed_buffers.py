@@ -263,7 +263,7 @@ class CompressedBuffers(FlatBuffers):
 
 
 def run_collectives(started: Started, link: Link, beside: Sequence[Tensor]) -> None:
-    """Run exchanges to their end in rounds, with one all-reduce for all the sums of a round.
+    """Run the exchanges to completion. The ``Sum`` requests of each round are coalesced into one all-reduce.
 
     ``beside`` holds uncompressed tensors, which are added to the first all-reduce to save a call.
     """

@@ -83,7 +83,7 @@ class FlatBuffers:
         return [exchange()]
 
     def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
-        """Do the rest of ``all_reduce`` after the first request of each early bucket's exchanges has been answered."""
+        """All-reduce the last bucket and ``beside``, and complete the earlier buckets' exchanges in ``started``."""
         link.all_reduce([*self.bucket_slices[-1].values(), *beside])
 
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
