@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 #: The most that the recorded durations of each tier may add up to. A test that does not fit displaces another.
-BUDGETS_S = {"unit": 150, "smoke": 250, "ci": 500, "full": 6000}
+BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1500, "full": 8000}
 TIERS = (*BUDGETS_S, "soak")
 #: A few new cases may lack a recorded duration, so that adding one test does not require recording.
 MAX_UNRECORDED = 25
