@@ -60,7 +60,7 @@ def weft_seconds(size: str) -> float:
     told = [answers.get(timeout=300) for _ in peers]
     for process in peers:
         process.join()
-    assert max(error for _, error in told) < 1e-5, told
+    assert all(error < 1e-5 for _, error in told), told
     return max(seconds for seconds, _ in told)
 
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.support.command_line import weft_command
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, max_abs_difference, train_plainly
 
 import weft
 from weft.finished_run.difference import final_parameters
@@ -93,7 +93,7 @@ def test_resume_and_diff(task: str, run_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(weft.MemberFailed):
         weft.run(task, save_every=2, run_dir=stopped, faults=[raise_error(rank=0, step=4)], **job, **options)
     a, b = final_parameters(run_dir), final_parameters(stopped)
-    largest, name = max((float((a[name] - b[name]).abs().max()), name) for name in a)
+    largest, name = max((max_abs_difference({name: a[name]}, {name: b[name]}), name) for name in a)
     norm = float(torch.cat([t.flatten() for t in a.values()]).norm())
     expected = {"max_abs": largest, "name": name, "relative_to_norm": largest / norm}
     assert json_of("diff", run_dir, stopped) == pytest.approx(expected)

@@ -10,7 +10,7 @@ import dp_accounting
 import pytest
 import torch
 from tests.support.command_line import weft_command
-from tests.support.reference import Regression, distance
+from tests.support.reference import Regression, distance, max_abs_difference
 from tests.support.tiers import rest_full
 from torch import nn
 
@@ -198,8 +198,7 @@ def test_secure_aggregation_equals_the_plain_run(tmp_path, task, workers, option
     for secure in (False, True):
         run(tmp_path / str(secure), task, workers, secure=secure, **options)
     plain, secure = (final_parameters(tmp_path / name) for name in ("False", "True"))
-    errors = [float((plain[name] - secure[name]).abs().max()) for name in plain if plain[name].is_floating_point()]
-    assert 0 < max(errors) < 4 * 8 * 64 / 2**31  # rounds x clients x step
+    assert 0 < max_abs_difference(secure, plain) < 4 * 8 * 64 / 2**31  # rounds x clients x step
 
 
 @pytest.mark.full

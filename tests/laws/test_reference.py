@@ -16,7 +16,7 @@ import pytest
 import torch
 from tests.support.parameter_server import WithAdafactor
 from tests.support.pipeline import Idioms, MaskedBlocks
-from tests.support.reference import NarrowLM, Odd, Ragged, Regression, distance, train_plainly
+from tests.support.reference import NarrowLM, Odd, Ragged, Regression, distance, largest, train_plainly
 from tests.support.sequences import TIME, Sequences
 from tests.support.split import SGDLM, Broad, Counted, HalfFrozen, Reads, ShortSequences, Stepped
 from tests.support.tasks import Deep, Masked
@@ -197,7 +197,7 @@ def test_equals_one_process(
         assert distance(reference(make()), expected) > 1e-3, "clipping has no effect on this task"
     if "check_equivalence" in settings:
         (event,) = [e for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "equivalence"]
-        assert max(step["difference"] for step in event.values["steps"]) <= EQUAL
+        assert largest(step["difference"] for step in event.values["steps"]) <= EQUAL
 
 
 def test_every_pattern_has_a_row_in_the_smoke_tier() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, largest, train_plainly
 from tests.support.split import STEPS, Dropped, ShortSequences, Wide, train
 from torch import nn
 
@@ -74,7 +74,7 @@ def test_bf16_is_within_its_error(tmp_path: Path) -> None:
     pattern = Mesh(sharded=2, tensor=2, autocast="bf16")
     train(tmp_path / "run", Wide(), pattern, 4, dtype="float32", steps=2, check_equivalence=2)
     (event,) = [e for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "equivalence"]
-    assert max(step["difference"] for step in event.values["steps"]) > 1e-4, "bf16 was not used"
+    assert largest(step["difference"] for step in event.values["steps"]) > 1e-4, "bf16 was not used"
 
 
 @pytest.mark.multiprocess

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 import typer
 from tests.support.command_line import weft_command
 from tests.support.facts import facts_of
-from tests.support.reference import Augmented, Odd, Ragged, Regression, seed
+from tests.support.reference import Augmented, Odd, Ragged, Regression, largest, seed
 from tests.support.sequences import Plain, Sequences
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
@@ -53,7 +53,7 @@ def checked(tmp_path: Path, task: Any, **settings: Any) -> dict[str, Any]:
 
 
 def difference(values: dict[str, Any]) -> float:
-    return max(step["difference"] for step in values["steps"])
+    return largest(step["difference"] for step in values["steps"])
 
 
 def refused(tmp_path: Path, task: Any, **settings: Any) -> NotEquivalent:

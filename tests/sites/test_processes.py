@@ -24,7 +24,7 @@ import pytest
 import safetensors.torch
 from tests.support.command_line import weft_command
 from tests.support.processes import is_running
-from tests.support.reference import distance
+from tests.support.reference import distance, max_abs_difference
 
 import weft
 from weft.comm import tls
@@ -168,8 +168,7 @@ def test_isolated_sites_match_the_simulation(parties, secure):
 
     found, expected = final_parameters(parties.run), final_parameters(simulated.run_dir)
     if secure:  # in each round, each site rounds its update by up to half a step
-        largest = max(float((found[name] - expected[name]).abs().max()) for name in expected)
-        assert 0 < largest <= ROUNDS * len(SITES) / 2 * weft.Secure().range / 2**31
+        assert 0 < max_abs_difference(found, expected) <= ROUNDS * len(SITES) / 2 * weft.Secure().range / 2**31
     else:
         assert distance(found, expected) < 1e-9
     result = json.loads((parties.run / "result.json").read_text())

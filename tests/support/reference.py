@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -110,11 +110,47 @@ def cast(batch: Any, dtype: torch.dtype) -> Any:
     return [cast(v, dtype) for v in batch]
 
 
-def distance(a: dict[str, Tensor], b: dict[str, Tensor]) -> float:
-    """Largest absolute difference, relative to the global norm of ``b``."""
-    assert a.keys() == b.keys()
-    norm = sum(float(t.double().pow(2).sum()) for t in b.values()) ** 0.5
-    return max(float((a[n].double() - b[n].double()).abs().max()) for n in b if b[n].numel()) / norm
+def largest(values: Iterable[float]) -> float:
+    """Return the maximum, and fail unless all values are finite. Python's ``max`` drops a NaN that is not first."""
+    values = list(values)
+    assert values, "There is nothing to compare."
+    assert all(math.isfinite(value) for value in values), f"Not all values are finite: {values}"
+    return max(values)
+
+
+def max_abs_difference(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> float:
+    """Return the largest elementwise difference between two sets of named tensors.
+
+    Fails unless names, shapes and dtypes match and all elements are finite. Returning infinity instead would pass the
+    tests that expect a difference.
+    """
+    assert actual.keys() == expected.keys(), f"Only one side has {sorted(actual.keys() ^ expected.keys())}."
+    errors = []
+    for name in expected:
+        a, b = actual[name], expected[name]
+        assert a.shape == b.shape, f"{name} has shape {tuple(a.shape)} instead of {tuple(b.shape)}."
+        assert a.dtype == b.dtype, f"{name} has dtype {a.dtype} instead of {b.dtype}."
+        assert a.isfinite().all(), f"{name} is not finite."
+        assert b.isfinite().all(), f"{name} is not finite in the reference."
+        if b.numel():
+            errors.append(float((widened(a) - widened(b)).abs().max()))
+    return largest(errors)
+
+
+def distance(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> float:
+    """Return ``max_abs_difference`` relative to the global norm of ``expected``.
+
+    Integer tensors do not count toward the norm, because a large counter would hide the errors of the weights.
+    """
+    error = max_abs_difference(actual, expected)
+    floats = [t for t in expected.values() if t.is_floating_point() or t.is_complex()]
+    norm = math.hypot(*(float(widened(t).norm()) for t in floats))
+    assert 0 < norm < math.inf, f"The norm of the reference is {norm}."
+    return error / norm
+
+
+def widened(tensor: Tensor) -> Tensor:
+    return tensor.detach().to("cpu", torch.complex128 if tensor.is_complex() else torch.float64)
 
 
 class Regression(weft.Task):
