@@ -52,7 +52,7 @@ import weft
 from weft.config import RunFolder
 from weft.data.partition import parse
 from weft.events import read_events
-from weft.machine.child_processes import die_with_parent
+from weft.machine.linux import die_with_parent
 from weft.tasks.digits import DigitsMLP, read_digits, split
 from weft.tasks.synthetic import Synthetic
 

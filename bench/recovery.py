@@ -42,7 +42,7 @@ from peers import recovery_peer as peer
 from torch.utils.data import TensorDataset
 
 import weft
-from weft.machine.child_processes import die_with_parent
+from weft.machine.linux import die_with_parent
 from weft.report.trace import read_spans
 
 WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # same as the console script

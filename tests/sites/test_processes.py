@@ -29,7 +29,7 @@ from tests.support.reference import distance, max_abs_difference
 import weft
 from weft.comm import tls
 from weft.finished_run.difference import final_parameters
-from weft.machine.child_processes import die_with_parent
+from weft.machine.linux import die_with_parent
 from weft.testing.hosts import hosts
 
 pytestmark = pytest.mark.multiprocess

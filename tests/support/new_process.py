@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from weft.machine.child_processes import die_with_parent
+from weft.machine.linux import die_with_parent
 
 
 def in_new_process(function, *args):

@@ -11,11 +11,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from io import FileIO
 from typing import Any, Generic, TypeVar
 
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.comm.tls import SecureSocket
 from weft.errors import WeftError, from_wire, to_wire
+from weft.machine.descriptors import nonblocking_pipe
 
 HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
 CALL_S = 3600.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
@@ -33,20 +35,24 @@ class Inbox(Generic[T]):
 
     def __init__(self) -> None:
         self._items = deque[T]()
-        self._signal = open(os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC), "r+b", buffering=0)  # noqa: SIM115
-        self.fileno, self._lock = self._signal.fileno, threading.Lock()
+        read, write = nonblocking_pipe()
+        self._reader = FileIO(read, "r")
+        self._writer = FileIO(write, "w")
+        self._lock = threading.Lock()
+        self.fileno = self._reader.fileno
 
     def close(self) -> None:
         with self._lock:  # otherwise ``put`` could write to another file that has taken the descriptor's number
-            self._signal.close()
+            self._writer.close()
+            self._reader.close()
 
     def put(self, item: T) -> None:
         self._items.append(item)
         with self._lock, contextlib.suppress(ValueError, OSError):  # it is closed
-            os.eventfd_write(self.fileno(), 1)
+            self._writer.write(b"!")  # a full pipe drops the byte, but is readable anyway
 
     def take(self) -> list[T]:
-        self._signal.read(8)
+        self._reader.read(1 << 16)
         return [self._items.popleft() for _ in range(len(self._items))]
 
 

@@ -38,8 +38,9 @@ from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
-from weft.machine.child_processes import die_with_parent, survive_sigterm
-from weft.machine.descriptors import wait_ready
+from weft.machine.child_processes import survive_sigterm
+from weft.machine.descriptors import nonblocking_pipe, wait_ready
+from weft.machine.linux import descriptor_path, die_with_parent, memory_file, process_state
 from weft.machine.resource_limits import memory_left
 from weft.settings.options import load_validator
 
@@ -85,7 +86,7 @@ class GroupTransport:
                 raise
             self.where = [listener.getsockname()[:2] for listener in self.listeners]
         elif spec.transport in ("gloo", "nccl") and not spec.rendezvous:
-            self.store = os.memfd_create("weft-store")  # anonymous, so it disappears with its last user
+            self.store = memory_file("weft-store")
 
     def _listen(self, rank: int, host: str, port: int) -> socket.socket:
         from weft.comm.tcp import listen
@@ -133,7 +134,7 @@ class GroupTransport:
         from weft.comm.torch_distributed import TorchDistLink
 
         backend: Literal["gloo", "nccl"] = "nccl" if spec.transport == "nccl" else "gloo"
-        meet: Any = f"/proc/self/fd/{self.store}"
+        meet: Any = descriptor_path(self.store)
         if spec.rendezvous:
             meet = torch_store_by_store(rank, self.members[0], self.launcher_store, spec.host, spec.deadline_s)
         limits = {"deadline_s": spec.deadline_s, "call_s": spec.call_s}
@@ -294,7 +295,7 @@ class ForkServer:
         self.preload: list[str] = []
         self.suspended: dict[int, float] = {}  # the seconds for which each child has been stopped, by PID
         self.selector = selectors.DefaultSelector()
-        self.wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.wake_read, wake_write = nonblocking_pipe()
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.signal(ASK, signal.SIG_IGN)  # inherited, because ASK may arrive before a child's handler is set
         signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # also inherited: STOP stays pending until then
@@ -398,7 +399,7 @@ class ForkServer:
         ours, theirs = socket.socketpair()
         captures = open_captures(spec.streams, has_stdin=spec.member == 0)
         ends = [fd for capture in captures for fd in (capture.fd, capture.child_fd)]
-        answers_read, answers_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        answers_read, answers_write = nonblocking_pipe()
         sys.stdout.flush()
         sys.stderr.flush()
         parent = os.getpid()
@@ -559,15 +560,6 @@ def importing() -> Iterator[None]:
             os.environ.pop(NVML_CHECK, None)
         gc.freeze()
         gc.enable()
-
-
-def process_state(pid: int) -> str:
-    """Return the process's state letter from /proc, or "?" if it is unavailable."""
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            return file.read().rpartition(")")[2].split()[0]
-    except OSError:
-        return "?"
 
 
 def run_child(

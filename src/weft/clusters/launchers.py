@@ -8,13 +8,13 @@ import socket
 import time
 import zlib
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from uuid import UUID
 
 import psutil
 
 from weft.clusters.network_interfaces import is_loopback
 from weft.errors import ConfigError
+from weft.machine.linux import start_time
 from weft.utils.run_origin import Launch
 
 MARK = "TORCHELASTIC_RUN_ID"  # set in every process that torchrun starts
@@ -151,8 +151,7 @@ def ancestor_id(variable: str) -> str:
         with contextlib.suppress(psutil.Error):  # another user's process cannot be our wrapper script
             if variable in process.environ():
                 continue
-        with contextlib.suppress(OSError):
-            started = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[19]
+        if started := start_time(process.pid):
             return f"{socket.gethostname()}-{process.pid}-{started}"
     return ""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import socket
 import sys
@@ -13,8 +12,7 @@ from typing import NoReturn
 import msgspec
 
 from weft.errors import CommError, from_wire, to_wire
-
-_libc = ctypes.CDLL(None, use_errno=True)  # loaded at import, because loading is unsafe after a fork
+from weft.machine.linux import enter_namespace
 
 
 @dataclass(frozen=True)
@@ -32,14 +30,10 @@ class NetworkNamespace:
     def enter(self) -> None:
         """Move this process into the namespace. The process must be single-threaded."""
         for path in self.files:
-            namespace = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                if _libc.setns(namespace, 0):
-                    raise CommError(
-                        f"Cannot enter the network namespace of {self.address}: {os.strerror(ctypes.get_errno())}."
-                    )
-            finally:
-                os.close(namespace)
+                enter_namespace(path)
+            except OSError as error:
+                raise CommError(f"Cannot enter the network namespace of {self.address}: {error.strerror}.") from error
 
     def listen(self, port: int) -> socket.socket:
         """Return a socket that listens inside the namespace, without entering it.

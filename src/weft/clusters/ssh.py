@@ -29,7 +29,7 @@ from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import key_in_memory, new_key
 from weft.config import Config
 from weft.errors import ConfigError, WeftError
-from weft.machine.child_processes import die_with_parent
+from weft.machine.linux import die_with_parent
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 

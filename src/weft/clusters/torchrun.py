@@ -34,8 +34,8 @@ from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.tcp import listen
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, from_wire
-from weft.machine.child_processes import die_with_parent
 from weft.machine.descriptors import allow_open_files, wait_ready
+from weft.machine.linux import die_with_parent
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 

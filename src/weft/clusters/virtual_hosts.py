@@ -11,23 +11,22 @@ This requires iproute2, and either root or unprivileged user namespaces.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import ipaddress
 import os
 import re
 import shutil
-import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import psutil
 
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.errors import ConfigError
+from weft.machine.linux import die_with_parent, start_time
 
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
 #: The burst size of a rate-limited link, in seconds at that rate, and its minimum in bytes. A large burst would make
@@ -36,8 +35,6 @@ BURST_S, LEAST_BURST = 1e-4, 3200
 NETWORK = ipaddress.ip_network("10.213.0.0/24")  # not visible outside the namespaces
 MARK = "WEFT_TESTING_HOSTS"  # set in every process on a virtual host, and identifies the host's creator
 END_S = 5.0
-PR_SET_PDEATHSIG = 1
-_prctl = ctypes.CDLL(None, use_errno=True).prctl  # loaded at import, because loading is unsafe after a fork
 
 
 def why_not() -> str:
@@ -94,7 +91,9 @@ class Host:
             The process. Signals sent to it reach the command directly.
         """
         inside = [*_enter(self._keeper.pid), *command]
-        process = subprocess.Popen(inside, env=_marked(env), preexec_fn=_die_with(os.getpid()), **options)
+        process = subprocess.Popen(
+            inside, env=_marked(env), preexec_fn=partial(die_with_parent, os.getpid()), **options
+        )
         self._started = [p for p in self._started if p.poll() is None] + [process]
         return process
 
@@ -238,7 +237,7 @@ def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Pop
         stdout=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
         start_new_session=True,  # keep the hosts up after Ctrl-C, so that the caller can shut down cleanly
-        preexec_fn=_die_with(os.getpid()),
+        preexec_fn=partial(die_with_parent, os.getpid()),
     )
     assert keeper.stdout is not None
     with keeper.stdout as said:
@@ -286,26 +285,9 @@ def _runs(process: psutil.Process) -> bool:
 
 
 def _marked(env: Mapping[str, str] | None) -> dict[str, str]:
-    return {**(os.environ if env is None else env), MARK: f"{os.getpid()} {_started(os.getpid())}"}
+    return {**(os.environ if env is None else env), MARK: f"{os.getpid()} {start_time(os.getpid())}"}
 
 
 def _is_alive(maker: str) -> bool:
     pid, _, started = maker.partition(" ")
-    return pid.isdecimal() and _started(int(pid)) == started
-
-
-def _started(pid: int) -> str:
-    """Return the process's start time in clock ticks. Together with the PID, it identifies the process uniquely."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
-    except OSError:
-        return ""
-
-
-def _die_with(parent: int) -> Any:
-    def before_exec() -> None:
-        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:
-            os._exit(1)
-
-    return before_exec
+    return pid.isdecimal() and start_time(int(pid)) == started

@@ -13,16 +13,14 @@ import tty
 from typing import Any
 
 from weft.clusters.base import Streams
+from weft.machine.linux import packet_pipe
 
 AT_ONCE = 256  # maximum number of writes to read in one batch
 
 
 def output_pipe() -> tuple[int, int]:
     """Return the non-blocking read end and the write end of a new pipe."""
-    try:
-        read, write = os.pipe2(os.O_CLOEXEC | os.O_DIRECT)
-    except OSError:  # without packet mode, a progress bar and later text may share a line
-        read, write = os.pipe2(os.O_CLOEXEC)
+    read, write = packet_pipe()  # without packet mode, a progress bar and later text may share a line
     os.set_blocking(read, False)
     return read, write
 

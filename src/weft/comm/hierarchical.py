@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from weft.comm.link import DEADLINE_S, Link, Op, SoloLink, Traffic
 from weft.cost import AUTO, HIERARCHICAL, LinkSpeed
 from weft.errors import CommError, DeadlineExceeded, Incompatible
+from weft.machine.linux import descriptor_path, memory_file
 
 if TYPE_CHECKING:
     import torch
@@ -227,17 +228,17 @@ def join_hosts(
 def meet_in_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
-    """Create the shared-memory link of one host. The leader creates a memfd, which the others open through /proc."""
+    """Create the shared-memory link of one host. The leader creates a file, which the others open through /proc."""
     from weft.comm.shm import Region, ShmLink
 
     key = f"memory/{here[0]}"
     if rank == here[0]:
-        fd = os.memfd_create("weft", os.MFD_CLOEXEC)
+        fd = memory_file("weft")
         region = Region.create(len(here), nbytes, fd)
-        store.set(key, f"{os.getpid()} {fd} {int(region.crowded)}")
+        store.set(key, f"{descriptor_path(fd)} {int(region.crowded)}")
     else:
-        pid, theirs, crowded = _said_by(names[here[0]], key, store, deadline_s).split()
-        fd = os.open(f"/proc/{pid}/fd/{theirs}", os.O_RDWR | os.O_CLOEXEC)
+        path, crowded = _said_by(names[here[0]], key, store, deadline_s).split()
+        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         region = Region.create(len(here), nbytes, fd, crowded == "1")
     try:
         link = ShmLink(region, here.index(rank), deadline_s, members=[names[r] for r in here])

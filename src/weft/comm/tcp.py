@@ -23,7 +23,7 @@ from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
 from weft.comm.tcp_connection import Connection, Queued, flush, is_from, reset_on_invalid_data
 from weft.comm.tls import secured
-from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
+from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, Incompatible, PeerLost
 
 GLANCE_S = 0.25  # interval for reading slow connections below their wake-up threshold; any data counts as a heartbeat
 MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO yet
@@ -384,8 +384,14 @@ class TcpEndpoint(Endpoint):
         return peer in self._connected and self._connected[peer].held
 
     def pace(self, bytes_per_s: float) -> None:
-        for connection in self._connected.values():
-            connection.sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, max(1, round(bytes_per_s)))
+        try:
+            for connection in self._connected.values():
+                connection.sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, max(1, round(bytes_per_s)))
+        except OSError as error:
+            raise Incompatible(
+                f"Cannot limit the bandwidth, because the kernel rejects SO_MAX_PACING_RATE ({error.strerror}). "
+                "Run without the limit, or outside the sandbox."
+            ) from error
 
     def close(self, error: CommError | None = None) -> None:
         if self._closed:

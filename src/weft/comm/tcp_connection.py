@@ -70,7 +70,8 @@ class Connection:
     def wake_at(self, num_bytes: int) -> None:
         """Wake the selector only once ``num_bytes`` are readable or the connection closes."""
         if num_bytes != self.wakes_at and self.secure is None:
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, num_bytes)
+            with suppress(OSError):  # without this option, the selector wakes for each packet
+                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, num_bytes)
             self.wakes_at = num_bytes
 
     def write(self) -> None:

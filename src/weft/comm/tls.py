@@ -20,6 +20,7 @@ from typing import cast
 
 from weft.errors import ConfigError
 from weft.machine.descriptors import wait_ready
+from weft.machine.linux import descriptor_path, memory_file
 
 YEARS = 10
 PARTY_NAME, PUBLIC_SUFFIX = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", ".pub"
@@ -85,10 +86,17 @@ def new_key(name: str | None = None) -> bytes:
 @contextmanager
 def key_in_memory(key: bytes) -> Iterator[str]:
     """Yield a path at which this user's processes can read ``key``, without storing it on any disk."""
-    with open(os.memfd_create("weft-key"), "wb", buffering=0) as file:
-        os.fchmod(file.fileno(), 0o600)
+    try:
+        fd = memory_file("weft-key", secret=True)
+    except OSError as error:
+        raise ConfigError(
+            f"Cannot keep the run's TLS key in memory: memfd_create failed ({error.strerror}), and there is no "
+            "writable tmpfs. Mount one at /dev/shm."
+        ) from error
+    with open(fd, "wb", buffering=0) as file:
+        os.fchmod(fd, 0o600)
         file.write(key)
-        yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
+        yield descriptor_path(fd)
 
 
 class _PinnedContext(ssl.SSLContext):

@@ -16,6 +16,8 @@ from typing import Any
 
 import msgspec
 
+from weft.machine.linux import boot_id
+
 #: The clock of all spans. On Linux, it equals time.monotonic and is shared by all processes of a host.
 clock = time.perf_counter
 
@@ -59,11 +61,7 @@ Span = tuple[str, float, float, int]
 
 def local_clock() -> Clock:
     """Return a ``Clock`` for this host. Containers on one host get the same boot ID, because they share the clock."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        boot = os.uname().nodename
-    return Clock(boot=boot, wall_minus_clock_s=time.time() - clock())
+    return Clock(boot=boot_id(), wall_minus_clock_s=time.time() - clock())
 
 
 def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[float, float]]) -> tuple[float, float]:

@@ -1,1 +1,1 @@
-"""Utilities for the local machine: resource limits, resource usage and child processes."""
+"""Utilities for the local machine: resource limits, resource usage, child processes and Linux system calls."""

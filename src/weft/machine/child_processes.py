@@ -1,28 +1,16 @@
-"""Helpers for child processes: exiting with the parent, ignoring SIGTERM, and generating background CPU load."""
+"""Helpers for child processes: ignoring SIGTERM, and generating background CPU load."""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator
 
-PR_SET_PDEATHSIG = 1
+from weft.machine.linux import die_with_parent
+
 SETTLE_S = 0.1  # time for the background processes to start computing
-
-
-def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
-    """Make Linux send the signal ``by`` to this process when the parent thread that created it exits.
-
-    If the parent, whose PID is ``parent``, has already died, this process exits immediately.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, by, 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(1)
 
 
 def survive_sigterm() -> None:
@@ -53,13 +41,12 @@ def survive_sigterm() -> None:
 def background_load(count: int, work: Callable[[], object]) -> Iterator[None]:
     """Run ``work`` repeatedly in ``count`` forked processes for the duration of the block.
 
-    This makes a measurement contend for memory, caches and clock speed as it would in a real run. It does nothing on
-    systems other than Linux.
+    This makes a measurement contend for memory, caches and clock speed as it would in a real run.
     """
     copies: list[int] = []
     here = os.getpid()
     try:
-        for _ in range(count if sys.platform == "linux" else 0):
+        for _ in range(count):
             if (pid := os.fork()) == 0:
                 _run_until_killed(here, work)
             copies.append(pid)

@@ -1,7 +1,8 @@
-"""Helpers for processes that have thousands of open file descriptors."""
+"""Helpers for file descriptors, which also work in processes that have thousands of them."""
 
 from __future__ import annotations
 
+import os
 import resource
 import select
 from collections.abc import Iterable
@@ -24,6 +25,14 @@ def wait_ready(files: Iterable[File], timeout_s: float, write: bool = False) -> 
     for number in by_number:
         poll.register(number, select.POLLOUT if write else select.POLLIN)
     return [by_number[number] for number, _ in poll.poll(min(max(0.0, timeout_s) * 1000, MAX_POLL_MS))]
+
+
+def nonblocking_pipe() -> tuple[int, int]:
+    """Return the read and write ends of a new pipe, both non-blocking."""
+    read, write = os.pipe()
+    os.set_blocking(read, False)
+    os.set_blocking(write, False)
+    return read, write
 
 
 def allow_open_files(count: int) -> None:

@@ -7,13 +7,14 @@ and v2 has a single one. A machine may use both.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import psutil
+
+from weft.machine.linux import allowed_cpus
 
 ROOT = Path("/")
 
@@ -24,7 +25,7 @@ def usable_cores(root: Path = ROOT) -> float:
     The result respects CPU affinity, which includes cpusets, and cgroup quotas. ``root`` is the directory that contains
     /proc and the cgroup mounts.
     """
-    cores = float(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
+    cores = float(allowed_cpus())
     return min([cores, *(quota for group in _groups("cpu", root) if (quota := _quota(group)))])
 
 

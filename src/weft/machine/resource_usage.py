@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import resource
-import sys
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from weft.machine.linux import memory_counters, proportional_shared_bytes, reset_peak_memory, set_malloc_thresholds
+
 if TYPE_CHECKING:
     import torch
-
-MAXRSS_UNIT = 1 if sys.platform == "darwin" else 1024
 
 
 class Usage:
@@ -38,7 +34,7 @@ class Usage:
         percent = 100 * (cpu - self._cpu) / elapsed if elapsed > 0 else 0.0
         self._wall, self._cpu = wall, cpu
         rss = self._process.memory_info().rss
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * MAXRSS_UNIT
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         values: dict[str, Any] = {
             "pid": self._process.pid,
             "cpu_percent": percent,
@@ -81,7 +77,7 @@ class PeakMemory:
 
             torch.cuda.reset_peak_memory_stats(self._device)
             return
-        Path("/proc/self/clear_refs").write_text("5")  # resets the high-water mark to the current usage
+        reset_peak_memory()
 
     def end(self) -> None:
         if self._device.type == "cuda":
@@ -90,7 +86,7 @@ class PeakMemory:
             peak = torch.cuda.max_memory_allocated(self._device)
             self.held_bytes = self._now() - self._before
         else:
-            now = _own_memory()
+            now = memory_counters()
             shared = _shared_memory(now)
             peak = now["VmHWM"] - now["RssFile"] - now["RssShmem"] + shared
             self.held_bytes = now["RssAnon"] + shared - self._before
@@ -101,7 +97,7 @@ class PeakMemory:
             import torch
 
             return torch.cuda.memory_allocated(self._device)
-        now = _own_memory()
+        now = memory_counters()
         return now["RssAnon"] + _shared_memory(now)
 
     @classmethod
@@ -115,25 +111,10 @@ class PeakMemory:
         return found
 
 
-def _own_memory() -> dict[str, int]:
-    lines = (line.split() for line in Path("/proc/self/status").read_text().splitlines())
-    return {
-        line[0][:-1]: int(line[1]) * 1024
-        for line in lines
-        if line[0] in ("VmHWM:", "RssAnon:", "RssFile:", "RssShmem:")
-    }
-
-
 def _shared_memory(own: dict[str, int]) -> int:
-    if not own["RssShmem"]:  # reading smaps_rollup walks all of the process's pages
-        return 0
-    for line in Path("/proc/self/smaps_rollup").read_text().splitlines():
-        if line.startswith("Pss_Shmem:"):
-            return int(line.split()[1]) * 1024
-    raise KeyError("Pss_Shmem")
+    return proportional_shared_bytes() if own["RssShmem"] else 0  # measuring it walks all of the process's pages
 
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # parameters of glibc's mallopt
 TOP_BYTES = 64 << 20
 #: The largest values that glibc accepts for M_MMAP_THRESHOLD and for any parameter.
 KEPT_BYTES, NEVER = 32 << 20, (1 << 31) - 1
@@ -145,7 +126,7 @@ def release_large_blocks(alone_bytes: int) -> None:
     By default, glibc keeps such blocks in its heap, which inflates a sharded worker's memory usage. This function has
     no effect with other allocators.
     """
-    _set_allocator(alone_bytes, TOP_BYTES)  # trimming the heap after every small tensor would be slow
+    set_malloc_thresholds(alone_bytes, TOP_BYTES)  # trimming the heap after every small tensor would be slow
 
 
 def retain_freed_memory() -> None:
@@ -154,11 +135,4 @@ def retain_freed_memory() -> None:
     By default, glibc returns freed memory to the kernel between steps, and faulting it back in slows down the next
     step.
     """
-    _set_allocator(KEPT_BYTES, NEVER)
-
-
-def _set_allocator(mmap_threshold: int, trim_threshold: int) -> None:
-    with contextlib.suppress(OSError, AttributeError):
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(M_MMAP_THRESHOLD, mmap_threshold)
-        mallopt(M_TRIM_THRESHOLD, trim_threshold)
+    set_malloc_thresholds(KEPT_BYTES, NEVER)

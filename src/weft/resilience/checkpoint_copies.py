@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from weft.errors import CheckpointError
+from weft.machine.linux import drop_cached_pages
 from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
@@ -128,7 +129,7 @@ def copy_checkpoint(path: Path, root: Path, keep: int, spare: Collection[int]) -
                 shutil.copyfile(path / part.file, staging / part.file)
                 with (staging / part.file).open("rb") as file:
                     os.fsync(file.fileno())
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # verify the disk, not the cache
+                    drop_cached_pages(file.fileno())  # verify the disk, not the cache
         _verify_parts(staging, manifest, path)
         return publish(staging, manifest, keep, spare)
 

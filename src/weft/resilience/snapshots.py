@@ -12,13 +12,14 @@ import contextlib
 import fcntl
 import os
 import struct
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
+
+from weft.machine.linux import descriptor_path, memory_file, read_into, unnamed_file
 
 HEADER = struct.Struct("<QQQ")  # the sequence number (0 if the slot is empty), and the record's offset and length
 DATA_OFFSET = 4096
@@ -91,7 +92,7 @@ class Slot:
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
         while len(buffer):
-            if not (count := os.preadv(self.fd, [buffer], offset)):
+            if not (count := read_into(self.fd, buffer, offset)):
                 raise EOFError("A snapshot is shorter than its record states.")
             buffer, offset = buffer[count:], offset + count
 
@@ -111,17 +112,12 @@ def create_slots(folder: Path | None = None) -> Iterator[list[str]]:
 
     With a ``folder``, they are unnamed files on that folder's disk instead.
     """
-    fds = [os.memfd_create("weft-snapshot") if folder is None else _unnamed_file(folder) for _ in range(2)]
+    fds = [memory_file("weft-snapshot") if folder is None else unnamed_file(folder) for _ in range(2)]
     try:
-        yield [f"/proc/{os.getpid()}/fd/{fd}" for fd in fds]
+        yield [descriptor_path(fd) for fd in fds]
     finally:
         for fd in fds:
             os.close(fd)
-
-
-def _unnamed_file(folder: Path) -> int:
-    with tempfile.TemporaryFile(dir=folder) as file:
-        return os.dup(file.fileno())
 
 
 @contextlib.contextmanager

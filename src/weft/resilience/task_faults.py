@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,6 +11,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from weft.comm.fault_injection import Fault
+from weft.machine.linux import run_queue_time_s
 from weft.task import Task
 
 
@@ -63,10 +62,8 @@ def uncontended_time() -> float:
 
     An injected slowdown should scale a worker's own work, and not its contention with other processes.
     """
-    queued_ns = 0
-    with suppress(OSError, ValueError):
-        queued_ns = int(Path("/proc/thread-self/schedstat").read_text().split()[1])
-    return time.perf_counter() - 1e-9 * queued_ns
+    queued_s = run_queue_time_s()
+    return time.perf_counter() - queued_s
 
 
 def _sleep(seconds: float) -> None:

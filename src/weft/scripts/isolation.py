@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from weft.errors import Incompatible
+from weft.machine.linux import replace_link
 from weft.scripts.patching import CACHE_VARIABLES, Patches, entry_path, watch_files
 
 MIRROR = ".mirror"
@@ -207,7 +208,7 @@ class Mirror:
                 budget -= 1
             else:
                 os.symlink(entry.path, os.path.join(staged, entry.name))
-        exchange(staged, folder)
+        replace_link(folder, staged)  # other workers may be reading it
 
     def _copy(self, path: str, is_empty: bool = False) -> None:
         """Make a file private, or a folder with everything in it."""
@@ -232,19 +233,6 @@ class Mirror:
                     fcntl.flock(lock, fcntl.LOCK_UN)
         finally:
             self._busy.is_set = False
-
-
-def exchange(staged: str, link: str) -> None:
-    """Put the folder ``staged`` in the place of ``link``, atomically if possible, since other workers read it."""
-    import ctypes
-
-    here, flag = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
-    swap = getattr(ctypes.CDLL(None), "renameat2", None)
-    if swap is not None and swap(here, os.fsencode(staged), here, os.fsencode(link), flag) == 0:
-        os.unlink(staged)
-        return
-    Path(link).unlink(missing_ok=True)
-    os.rename(staged, link)
 
 
 def collect_outputs(outputs: Path) -> None:

@@ -29,6 +29,7 @@ import torch
 from weft.comm.link import Link, Op
 from weft.errors import CommError, DeadlineExceeded, Mismatch, PeerLost
 from weft.machine.descriptors import wait_ready
+from weft.machine.linux import process_state
 
 DEADLINE_S = 20.0
 SHORT_DEADLINE_S = 2.5  # leaves room for late heartbeats on an overloaded machine
@@ -191,11 +192,7 @@ class _Processes:
 
 
 def _is_stopped(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            return file.read().rpartition(")")[2].split()[0] in "Tt"
-    except OSError:
-        return False
+    return process_state(pid) in "Tt"
 
 
 def _values(outcomes: Sequence[Outcome]) -> list[Any]:

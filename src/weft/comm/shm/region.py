@@ -59,7 +59,7 @@ class Region:
 
         Args:
             nbytes_per_rank: Size of each rank's heap.
-            fd: A memfd to map, for sharing the region with processes that are not forked from this one.
+            fd: A ``memory_file`` to map, for sharing the region with processes that are not forked from this one.
             crowded: Whether there are more ranks than cores, which is detected by default. All processes must use the
                 same value.
         """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import threading
 import time
 from collections.abc import Sequence
@@ -31,6 +30,7 @@ from weft.comm.shm.region import (
     Region,
 )
 from weft.errors import CommError, Mismatch, PeerLost, from_wire, to_wire
+from weft.machine.linux import has_exited
 from weft.machine.resource_limits import usable_cores
 
 SPINS = 2000  # polls of a counter (about 60 us) before yielding the core
@@ -139,7 +139,8 @@ class RankSync:
         gone = set()
         for rank in missing:
             control = self.controls[rank]
-            if words[control + DEAD] or words[control + CLOSED] or (long and _has_ended(words[control + PID])):
+            pid = words[control + PID]  # 0 until the rank has started
+            if words[control + DEAD] or words[control + CLOSED] or (long and pid and has_exited(pid)):
                 gone.add(rank)
         if gone and (lost := tuple(r for r in self.missing(target) if r in gone)):  # it may have arrived, then left
             raise PeerLost(
@@ -212,21 +213,3 @@ class RankSync:
 
     def _call_text(self) -> str:
         return f"call {self.calls + 1}, {self.now.text}"
-
-
-def _has_ended(pid: int) -> bool:
-    """Return True if the process has exited or is a zombie. A ``pid`` of 0 means that it has not started yet."""
-    if not pid:
-        return False
-    try:
-        process = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    except OSError:  # without pidfd, rely on the supervisor's flag and the timeout
-        return False
-    try:
-        poll = select.poll()
-        poll.register(process, select.POLLIN)
-        return bool(poll.poll(0))
-    finally:
-        os.close(process)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,6 +16,7 @@ import msgspec
 from weft.comm.endpoint import ranks_are
 from weft.comm.link import timeout_error
 from weft.errors import CommError, DeadlineExceeded, PeerLost, from_wire, to_wire
+from weft.machine.linux import pid_namespace_id, process_state
 
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
@@ -34,7 +34,7 @@ class Peers:
 
     def meet(self) -> None:
         """Exchange host IDs and PIDs with all ranks through the store. Raise RuntimeError if the store times out."""
-        here = _host_id()
+        here = pid_namespace_id()
         self._store.set(f"process/{self._rank}", f"{here} {os.getpid()}")
         names = [self._store.get(f"process/{k}").decode().split() for k in range(self._world)]
         self._pids = {k: int(pid) for k, (host, pid) in enumerate(names) if host == here and k != self._rank}
@@ -92,7 +92,7 @@ class Peers:
         return PeerLost(f"{doing}: {status} ({error}).", missing)
 
     def _in_state(self, letters: str) -> tuple[int, ...]:
-        return tuple(k for k, pid in self._pids.items() if _process_state(pid) in letters)
+        return tuple(k for k, pid in self._pids.items() if process_state(pid) in letters)
 
     def _note(self, what: str, text: str) -> None:
         with suppress(RuntimeError):  # the store may have died with its host
@@ -109,19 +109,3 @@ class Peers:
 def _error_in(note: bytes) -> CommError:
     error = from_wire(msgspec.json.decode(note))
     return error if isinstance(error, CommError) else CommError(str(error))
-
-
-def _host_id() -> str:
-    """Return an ID that is equal for processes in the same PID namespace on the same host."""
-    with suppress(OSError):
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
-    return f"unknown/{os.uname().nodename}/{os.getpid()}"
-
-
-def _process_state(pid: int) -> str:
-    """Return the process's state letter: R, S or D if it is alive, T if stopped, and Z or X if it has exited."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "X"

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import csv
 import io
-import os
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -38,6 +37,7 @@ from weft.data.tables.layout import (
 from weft.data.tables.number_format import NotNumber, numbers
 from weft.data.tables.records import Part
 from weft.errors import DataError
+from weft.machine.linux import allowed_cpus
 
 #: Prefix of a schema entry that holds an error message instead of a type. It is raised only if the column is used.
 ERROR_PREFIX = "!"
@@ -120,7 +120,7 @@ class ColumnTypes:
 
         The parts are parsed in a thread pool, because parsing takes most of the time and releases the GIL.
         """
-        threads = min(MAX_SCAN_THREADS, len(os.sched_getaffinity(0)))
+        threads = min(MAX_SCAN_THREADS, allowed_cpus())
         waiting: deque[tuple[Part, Future[tuple[int, dict[str, PartType]]]]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for number, part in enumerate(parts):

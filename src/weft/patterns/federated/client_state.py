@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from weft.errors import WeftError
+from weft.machine.linux import extend_file
 from weft.patterns.federated.pattern import IN_MEMORY_BYTES
 
 CHUNK_BYTES = 64 << 20  # the file grows in chunks of this size
@@ -78,7 +79,7 @@ class ClientState:
         self._file = self._file or tempfile.TemporaryFile(prefix="weft-clients-")  # noqa: SIM115  # stays open
         begin = os.fstat(self._file.fileno()).st_size
         try:
-            os.posix_fallocate(self._file.fileno(), begin, size)  # otherwise a full disk would cause SIGBUS on a write
+            extend_file(self._file.fileno(), size)  # otherwise a full disk would cause SIGBUS on a write
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise

@@ -10,8 +10,9 @@ import traceback
 import msgspec
 
 from weft.config import RunFolder
-from weft.machine.child_processes import die_with_parent, survive_sigterm
+from weft.machine.child_processes import survive_sigterm
 from weft.machine.descriptors import wait_ready
+from weft.machine.linux import die_with_parent
 from weft.report.history import History
 from weft.report.html import events_of
 from weft.report.trackers import UPLOADED

@@ -1,0 +1,285 @@
+"""Linux system calls and /proc files, with fallbacks for systems that lack them.
+
+A call can be missing in three places:
+
+- Python has only the calls of the glibc that it was built against. conda-forge's build lacks ``os.memfd_create``.
+- An old glibc has no wrapper for a newer system call.
+- An old kernel or a sandbox such as gVisor fails the call, usually with ENOSYS or EPERM.
+
+Weft does require /proc itself, because processes open each other's anonymous files through it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import re
+import signal
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import NoReturn
+
+import psutil
+
+PROC = Path("/proc")
+MFD_CLOEXEC = 1
+PR_SET_PDEATHSIG = 1
+AT_FDCWD = -100
+RENAME_EXCHANGE = 2
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+
+#: The numbers of the system calls that glibc wraps only since versions 2.27 and 2.28.
+SYSCALLS = {
+    "x86_64": {"memfd_create": 319, "renameat2": 316},
+    "aarch64": {"memfd_create": 279, "renameat2": 276},
+    "ppc64le": {"memfd_create": 360, "renameat2": 357},
+}.get(os.uname().machine, {})
+CHUNK_BYTES = 1 << 20  # limits the memory that a fallback uses for copying
+PARENT_POLL_S = 0.1
+
+# Resolved at import, because the dynamic loader is unsafe after a fork.
+_libc = ctypes.CDLL(None, use_errno=True)
+_functions = {
+    name: getattr(_libc, name)
+    for name in ("syscall", "memfd_create", "renameat2", "prctl", "setns", "mallopt")
+    if hasattr(_libc, name)
+}
+
+
+def _call(name: str, *args: int | bytes) -> int:
+    """Call a C function, or else the system call of that name. Raise OSError if it fails or neither exists."""
+    if name in _functions:
+        result = _functions[name](*args)
+    elif name in SYSCALLS:
+        result = _functions["syscall"](SYSCALLS[name], *args)
+    else:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    if result == -1:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return int(result)
+
+
+# Files
+
+
+def memory_file(name: str, secret: bool = False) -> int:
+    """Create an anonymous file in memory, and return its descriptor. The file disappears with its last user.
+
+    Without memfd_create, this is an unnamed file in the temporary folder, because /dev/shm may be tiny. A ``secret``
+    must not reach a disk, so it goes to a tmpfs instead.
+
+    Raises:
+        OSError: If the file is ``secret`` and there is neither memfd_create nor a writable tmpfs.
+    """
+    try:
+        return _call("memfd_create", name.encode(), MFD_CLOEXEC)
+    except OSError:
+        if not secret:
+            return unnamed_file()
+        for folder in _tmpfs_folders():
+            with contextlib.suppress(OSError):
+                return unnamed_file(folder)
+        raise
+
+
+def _tmpfs_folders() -> list[str]:
+    # A later mount hides an earlier one at the same path.
+    kinds = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
+    folders = ("/dev/shm", f"/run/user/{os.getuid()}", "/run", "/tmp", tempfile.gettempdir())
+    return [folder for folder in map(os.path.realpath, folders) if kinds.get(folder) in ("tmpfs", "ramfs")]
+
+
+def unnamed_file(folder: str | Path | None = None) -> int:
+    """Create a file without a name on the file system of ``folder``, and return its descriptor."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return os.dup(file.fileno())
+
+
+def descriptor_path(fd: int) -> str:
+    """Return a path through which this user's processes can open ``fd``, for as long as this process keeps it open."""
+    return f"/proc/{os.getpid()}/fd/{fd}"
+
+
+def read_into(fd: int, buffer: memoryview, offset: int) -> int:
+    """Read from ``offset`` into a buffer of bytes. Return the number of bytes read, which may be less than its size."""
+    try:
+        return os.preadv(fd, [buffer], offset)
+    except (AttributeError, OSError):
+        data = os.pread(fd, min(len(buffer), CHUNK_BYTES), offset)
+        buffer[: len(data)] = data
+        return len(data)
+
+
+def extend_file(fd: int, nbytes: int) -> None:
+    """Append ``nbytes`` zeros to a file and allocate their disk space. Raise OSError if the disk is full."""
+    size = os.fstat(fd).st_size
+    try:
+        os.posix_fallocate(fd, size, nbytes)
+    except (AttributeError, OSError) as error:
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            raise
+        end = size + nbytes
+        while size < end:
+            size += os.pwrite(fd, bytes(min(end - size, CHUNK_BYTES)), size)
+
+
+def drop_cached_pages(fd: int) -> None:
+    """Make later reads of a synced file come from the disk, if the system supports that."""
+    with contextlib.suppress(AttributeError, OSError):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def replace_link(link: str, folder: str) -> None:
+    """Move ``folder`` to the path of the symbolic link ``link``, atomically if the system supports that."""
+    try:
+        _call("renameat2", AT_FDCWD, os.fsencode(folder), AT_FDCWD, os.fsencode(link), RENAME_EXCHANGE)
+    except OSError:
+        Path(link).unlink(missing_ok=True)
+        os.rename(folder, link)
+    else:
+        os.unlink(folder)  # the link is now here
+
+
+def packet_pipe() -> tuple[int, int]:
+    """Return the read and write ends of a pipe that preserves write boundaries, or else of an ordinary pipe."""
+    try:
+        return os.pipe2(os.O_CLOEXEC | os.O_DIRECT)
+    except (AttributeError, OSError):
+        return os.pipe()
+
+
+# Processes
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """Return the fields of /proc/PID/stat that follow the command name, or [] if the file cannot be read."""
+    try:
+        with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:
+            return file.read(4096).rpartition(b")")[2].decode().split()  # the name may contain any byte
+    except OSError:
+        return []
+
+
+def process_state(pid: int) -> str:
+    """Return R, S or D if a process is running, T or t if it is stopped, Z or X if it has exited, or ? if unknown."""
+    if fields := _stat_fields(pid):
+        return fields[0]
+    # The file is also unreadable if /proc hides the process, or if this process is out of descriptors.
+    return "?" if psutil.pid_exists(pid) else "X"
+
+
+def has_exited(pid: int) -> bool:
+    """Return True if a process is gone or is a zombie."""
+    return process_state(pid) in "XZ"
+
+
+def start_time(pid: int) -> str:
+    """Return a process's start time in clock ticks, or "" if unknown. With the PID, it identifies the process."""
+    fields = _stat_fields(pid)
+    return fields[19] if fields else ""
+
+
+def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
+    """Have the signal ``by`` sent to this process when the parent thread that created it exits.
+
+    If the parent, whose PID is ``parent``, has already died, this process exits immediately. Without prctl, a watchdog
+    process sends the signal once the whole parent has exited. A thread would not survive an exec or a SIGSTOP.
+    """
+    try:
+        _call("prctl", PR_SET_PDEATHSIG, by, 0, 0, 0)
+    except OSError:
+        child = os.getpid()
+        if os.fork() == 0:
+            _watch_parent(parent, child, by)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def _watch_parent(parent: int, child: int, by: signal.Signals) -> NoReturn:
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # outlive a signal to the whole job
+        # Inherited pipes and sockets would hide the child's death from its peers.
+        os.closerange(0, max(map(int, os.listdir(PROC / "self/fd"))) + 1)
+        while os.getppid() == child:
+            if has_exited(parent):
+                os.kill(child, by)
+                break
+            time.sleep(PARENT_POLL_S)
+    finally:
+        os._exit(0)
+
+
+def enter_namespace(path: str) -> None:
+    """Move this thread into the namespace at ``path``. There is no fallback, so this raises OSError on failure."""
+    with open(path, "rb") as namespace:
+        _call("setns", namespace.fileno(), 0)
+
+
+def boot_id() -> str:
+    """Return an ID that is shared only by processes of the same running kernel."""
+    try:
+        return (PROC / "sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return f"{os.uname().nodename}-{psutil.boot_time():.0f}"
+
+
+def pid_namespace_id() -> str:
+    """Return an ID that is shared only by processes that see the same PIDs."""
+    try:
+        return f"{boot_id()}/{os.readlink(PROC / 'self/ns/pid')}"
+    except OSError:  # each namespace has its own process 1
+        return f"{boot_id()}/{start_time(1)}"
+
+
+# CPU and memory
+
+
+def allowed_cpus() -> int:
+    """Return the number of CPUs that this process may run on."""
+    try:
+        return len(os.sched_getaffinity(0))
+    except (AttributeError, OSError):
+        return os.cpu_count() or 1
+
+
+def run_queue_time_s() -> float:
+    """Return the total time that this thread has waited for a CPU, or 0 if the kernel does not record it."""
+    try:
+        fields = (PROC / f"self/task/{threading.get_native_id()}/schedstat").read_text().split()
+        return 1e-9 * int(fields[1])
+    except (OSError, IndexError, ValueError):
+        return 0.0
+
+
+def memory_counters(file: str = "status") -> dict[str, int]:
+    """Return the memory counters in a file of /proc/self, such as VmHWM, in bytes. Older kernels have fewer of them."""
+    text = (PROC / "self" / file).read_text("latin-1")
+    return {name: 1024 * int(kb) for name, kb in re.findall(r"^(\w+):\s+(\d+) kB", text, re.MULTILINE)}
+
+
+def proportional_shared_bytes() -> int:
+    """Return this process's resident shared memory. A page that n processes share counts as 1/n of a page."""
+    try:
+        return memory_counters("smaps_rollup")["Pss_Shmem"]
+    except (OSError, KeyError):  # before Linux 5.3, add up the shared mappings that are not on a disk
+        mapping = r"^\S+ ...s .* /(?:dev/zero|dev/shm/|memfd:|SYSV).*\n(?:.*\n)*?Pss: +(\d+) kB"
+        text = (PROC / "self/smaps").read_text("latin-1")
+        return 1024 * sum(map(int, re.findall(mapping, text, re.MULTILINE)))
+
+
+def reset_peak_memory() -> None:
+    """Reset VmHWM to the current usage. Raise OSError if the kernel cannot."""
+    (PROC / "self/clear_refs").write_text("5")
+
+
+def set_malloc_thresholds(mmap_bytes: int, trim_bytes: int) -> None:
+    """Set glibc's M_MMAP_THRESHOLD and M_TRIM_THRESHOLD. This has no effect with other allocators."""
+    with contextlib.suppress(OSError):
+        _call("mallopt", M_MMAP_THRESHOLD, mmap_bytes)
+        _call("mallopt", M_TRIM_THRESHOLD, trim_bytes)
