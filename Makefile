@@ -52,6 +52,14 @@ test-full: install
 test-flower: .venv-flower/.installed
 	.venv-flower/bin/pytest --tier unit,smoke,full,soak $(or $(TESTS),tests/cli tests/test_flower.py tests/gpus/test_examples.py::test_the_flower_example)
 
+# Install the wheel with the newest dependencies that resolve for PYTHON, and train the README's task with it.
+.PHONY: test-latest
+test-latest:
+	$(PYTHON) -m venv --clear .venv-latest
+	.venv-latest/bin/python -I -m pip wheel --no-deps --wheel-dir .venv-latest/dist .
+	.venv-latest/bin/python -I -m pip install .venv-latest/dist/weft-*.whl
+	env -u PYTHONPATH .venv-latest/bin/python -P tests/support/every_pattern.py
+
 soak: install
 	$(PYTEST) --tier soak $(TESTS)
 
@@ -71,5 +79,5 @@ bench: install
 
 # runs/ belongs to the user and is kept.
 clean:
-	rm -rf .venv .venv-flower build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .venv-flower .venv-latest build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
