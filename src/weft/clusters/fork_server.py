@@ -43,6 +43,7 @@ from weft.machine.descriptors import nonblocking_pipe, wait_ready
 from weft.machine.linux import descriptor_path, die_with_parent, memory_file, process_state
 from weft.machine.resource_limits import memory_left
 from weft.settings.options import load_validator
+from weft.utils.python_versions import default_to_fork
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
@@ -620,6 +621,7 @@ def main() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     else:
         survive_sigterm()
+        default_to_fork()
         with importing():
             import torch
         torch.set_num_threads(1)

@@ -18,6 +18,7 @@ from weft.errors import RunFolderError, UnknownArgument
 from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 from weft.task import Task
+from weft.utils import python_versions
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -70,7 +71,9 @@ class _Call:
             if options := _take(rest, _options_of(pattern)):
                 example = self._as_option(pattern, options)
                 sentences.append(f"Options of {pattern.name} belong to the pattern. Write {example}.")
-        if isinstance(self.task, Task) and (options := _take(rest, inspect.signature(type(self.task)).parameters)):
+        if isinstance(self.task, Task) and (
+            options := _take(rest, python_versions.signature(type(self.task)).parameters)
+        ):
             sentences.append(
                 f"Task options belong to the task's constructor. Write {type(self.task).__name__}({_written(options)})."
             )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import difflib
 import importlib
 import importlib.util
-import inspect
 import sys
 import traceback
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from weft.errors import TaskError, UnknownName, WeftError
 from weft.settings.options import CommandLineOptions, construct
 from weft.task import Task
 from weft.task_loading.task_source import REQUIRED, source_of, task_names
+from weft.utils.python_versions import default_to_fork, signature
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 
@@ -154,7 +154,7 @@ def check_arguments(task: Task) -> None:
     """Raise TaskError if a task method does not accept the arguments that Weft will pass."""
     for name, arguments in ARGUMENTS.items():
         try:
-            inspect.signature(getattr(task, name)).bind(*arguments)
+            signature(getattr(task, name)).bind(*arguments)
         except TypeError as error:
             raise TaskError(
                 f"{type(task).__name__}.{name} cannot be called with ({', '.join(arguments)}): {error}. Write def "
@@ -172,6 +172,7 @@ def _load_file(path: Path) -> ModuleType:
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
+    default_to_fork()  # a new interpreter cannot import the module by this name
     folder = str(path.resolve().parent)
     if folder not in sys.path:
         sys.path.insert(0, folder)  # like `python file.py`, so that a task can import sibling modules

@@ -15,6 +15,7 @@ from weft.errors import ConfigError, WeftError
 from weft.settings.options import construct, parse_assignments
 from weft.tasks import TASKS
 from weft.tuning.space import as_text
+from weft.utils.python_versions import signature
 
 
 def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str] | None, type | None]:
@@ -61,7 +62,7 @@ def _target_of(cls: type) -> str:
 
 def arguments_of(built: Any) -> dict[str, Any]:
     """Recover an object's constructor arguments from its attributes, leaving out those that have default values."""
-    defaults = {name: each.default for name, each in inspect.signature(type(built)).parameters.items()}
+    defaults = {name: each.default for name, each in signature(type(built)).parameters.items()}
     own = {name: getattr(built, name, default) for name, default in defaults.items()}
     return {name: value for name, value in own.items() if repr(value) != repr(defaults[name])}
 
