@@ -39,7 +39,8 @@ def old_python_environment(folder: Path) -> dict[str, str]:
     """Return an environment in which every Python process lacks ``OPTIONAL_NAMES``."""
     code = f"import os\nfor name in {OPTIONAL_NAMES}:\n    vars(os).pop(name, None)\n"
     (folder / "sitecustomize.py").write_text(code)
-    return os.environ | {"PYTHONPATH": str(folder)}
+    paths = filter(None, [str(folder), os.environ.get("PYTHONPATH")])
+    return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 def limit_kernel() -> None:

@@ -33,8 +33,7 @@ class Loading(weft.Task):
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=0.1)
 """
-if sys.version_info < (3, 14):
-    TASK = "from __future__ import annotations" + TASK
+STRING_ANNOTATIONS = "from __future__ import annotations\n"
 
 
 @pytest.fixture
@@ -50,10 +49,11 @@ def forkserver_by_default(monkeypatch):
 @pytest.mark.parametrize("given_as", ["file", "object"])
 def test_a_task_may_have_loader_processes_and_unresolved_annotations(tmp_path, forkserver_by_default, given_as):
     if given_as == "file":
-        (tmp_path / "loading.py").write_text(TASK)
+        (tmp_path / "loading.py").write_text(TASK if sys.version_info >= (3, 14) else STRING_ANNOTATIONS + TASK)
         task, cluster = str(tmp_path / "loading.py"), "inprocess"
     else:
-        exec(TASK, names := {"__name__": "__main__"})
+        names = {"__name__": "__main__"}
+        exec(STRING_ANNOTATIONS + TASK, names)  # cloudpickle evaluates lazy annotations
         task, cluster = names["Loading"](), "local"
     assert weft.run(task, cluster=cluster, workers=1, steps=1, run_dir=tmp_path / "run").steps == 1
 
