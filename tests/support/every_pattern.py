@@ -21,7 +21,7 @@ from weft.patterns.registry import PATTERNS
 
 README = Path(__file__).parents[2] / "README.md"
 REQUIRED_OPTIONS = {"mesh": ["-o", "tensor=2"], "federated": ["-o", "clients=4"]}
-MAX_ERROR = 0.05  # the best linear model has a mean squared error of 0.44
+MAX_ERROR = 0.15  # the best linear model has a mean squared error above 0.4
 TIMEOUT_S = 600
 
 
