@@ -70,6 +70,7 @@ class Transform(ABC):
 
 
 EPSILON = 1e-6
+NORM_BLOCK = 1 << 17  # elements
 
 
 class ClipNorm(Transform):
@@ -111,9 +112,27 @@ def norm(tensors: Sequence[torch.Tensor]) -> float:
 def _norm(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     import torch
 
-    norms = torch._foreach_norm(list(tensors))
-    total: torch.Tensor = torch.linalg.vector_norm(torch.stack([n.to(tensors[0].device, torch.float64) for n in norms]))
+    total: torch.Tensor = torch.linalg.vector_norm(tensor_norms(tensors))
     return total
+
+
+def tensor_norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the L2 norm of each tensor in float64, on the device of the first one.
+
+    torch's CPU kernel accumulates in the tensor's dtype, and is off by 1% for 10^8 elements in float32. Large tensors
+    are therefore summed in blocks, so that the result does not depend on how a pattern splits them.
+    """
+    import torch
+
+    device = tensors[0].device
+    if device.type == "cpu":
+        norms = [
+            _norm(t.flatten().split(NORM_BLOCK)) if t.numel() > NORM_BLOCK else torch.linalg.vector_norm(t)
+            for t in tensors
+        ]
+    else:
+        norms = list(torch._foreach_norm(list(tensors)))
+    return torch.stack([each.to(device, torch.float64) for each in norms])
 
 
 def apply_all(chain: Sequence[Transform], update: Update) -> Update:

@@ -16,6 +16,7 @@ from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, distri
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
+from weft.patterns.update import tensor_norms
 from weft.task import Task
 
 
@@ -104,7 +105,7 @@ def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> fl
     """
     workers_of_stage = position.layout.world // position.layout.pipeline
     parts = [local(t) for t in gradients.values()]
-    norms = torch.stack([n.double() for n in torch._foreach_norm(parts)]).tolist() if parts else []
+    norms = tensor_norms(parts).tolist() if parts else []
     squares = sum(
         norm**2 / num_copies(t, workers_of_stage) / len(position.holders(name))
         for norm, (name, t) in zip(norms, gradients.items(), strict=True)
