@@ -31,6 +31,7 @@ from weft.patterns.model_parallel.replica.live_sharding import (
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
+from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.scripts.hooks import Hook
 from weft.scripts.local_batches import are_close, checksum_of_samples
@@ -120,7 +121,10 @@ class ShardedTraining(Synchronous):
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = RunningBuffers(self.replica, self.link)
         mesh = make_mesh(self.link, self.device, {"sharded": self.link.world})
+        layouts = {name: torch.empty_like(p, device="meta") for name, p in self.model.named_parameters()}
         self.successors = shard(self.modules, mesh, cast(Sharded, self.replica.ctx.pattern).reshard, self.log)
+        #: Each shard's parameter as a meta tensor. Gathered state gets its layout, so that it loads without Weft.
+        self._layouts = {id(p): layouts[name] for name, p in self.model.named_parameters()}
         #: The state_dict methods that one worker may call alone. The others help gather at their next lockstep check.
         self.state_dicts: list[Callable[[], Any]] = []
         self._helps = False
@@ -218,20 +222,23 @@ class ShardedTraining(Synchronous):
             self.lockstep.agree(Call.WHOLE, number)
         gathered: dict[int, Any] = {}
 
-        def gather(value: Any) -> Any:
+        def gather(value: Any, param: Tensor) -> Any:
             if id(value) not in gathered:
                 found = full_tensor(value)
+                if keeps and found is not value:
+                    found = in_layout_of(found, self._layouts.get(id(param), found))
                 gathered[id(value)] = None if not keeps else found.cpu() if isinstance(found, Tensor) else found
             return gathered[id(value)]
 
         if isinstance(owner, Optimizer):
-            state["state"] = tree_map(gather, state["state"])
+            params = list(parameters_of(owner))
+            state["state"] = {k: tree_map(partial(gather, param=params[k]), own) for k, own in state["state"].items()}
             return
         prefix = unused[0]
         with torch.no_grad():
             for name, p in owner.named_parameters(remove_duplicate=False):  # tied parameters remain one tensor
                 if prefix + name in state:
-                    state[prefix + name] = gather(p)
+                    state[prefix + name] = gather(p, p)
         self._handed_out = [counter_of(each) for each in gathered.values() if keeps and not each.is_inference()]
 
     def before_step(self, optimizer: Optimizer) -> None:

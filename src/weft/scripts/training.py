@@ -24,6 +24,7 @@ from weft.errors import Incompatible, Mismatch
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.context import Resume, StepReport
 from weft.patterns.facts import Facts
+from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
 from weft.patterns.training.traffic_meter import Meter
@@ -421,7 +422,7 @@ class Training:
         sparse = {each.name for each in self.facts.params if each.sparse}
         for name, gradient in gradients.items():
             p = self.params[name]
-            p.grad = (gradient.to_sparse(1) if name in sparse else gradient.clone()).to(p.device)
+            p.grad = (gradient.to_sparse(1) if name in sparse else in_layout_of(gradient.clone(), p)).to(p.device)
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the pattern's checkpoint state as (state common to all workers, state of this worker).

@@ -114,7 +114,7 @@ class SharedBuffers(FlatBuffers):
 
     def _move(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         """Move the parameters, which are identical on all ranks, into shared memory."""
-        views = {n: self.shared[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
+        views = {n: self.shared[self.starts[n] :].as_strided(p.shape, p.stride()) for n, p in params.items()}
         if link.rank == 0:
             with torch.no_grad():
                 for name, p in params.items():

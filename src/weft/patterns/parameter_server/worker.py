@@ -42,6 +42,7 @@ class ParameterTransfer:
         params = replica.params
         whole = {p.name for flat in connection.flats for p in flat.pieces if p.stop - p.start == params[p.name].numel()}
         self.movable = {n: p for n, p in movable(params).items() if n in whole and p.is_cpu}
+        self._strides = {n: p.stride() for n, p in self.movable.items()}
         self._nothing = {n: torch.zeros((), dtype=p.dtype).expand(p.shape) for n, p in self.movable.items()}
         self._versions: dict[str, int] = {}  # the version counters of the parameters that alias a receive buffer
         self.running = list(replica.running.values())
@@ -60,11 +61,15 @@ class ParameterTransfer:
             for piece, values in zip(flat.pieces, pieces, strict=True):
                 p = self.replica.params[piece.name]
                 if stays and piece.name in self.movable:
-                    p.data = values.view(p.shape)
+                    p.data = values.as_strided(p.shape, self._strides[piece.name])
                     self._versions[piece.name] = p._version
-                else:
-                    targets.append(flat_of(p)[piece.start : piece.stop])
+                elif p.is_contiguous():
+                    targets.append(p.data.view(-1)[piece.start : piece.stop])
                     sources.append(values)
+                else:  # a piece is a range in row-major order, which is not a view of this layout
+                    flattened = p.flatten()
+                    flattened[piece.start : piece.stop].copy_(values)
+                    p.data.copy_(flattened.view(p.shape))
             copy_all(targets, sources)
             for kept, value in zip(self._read, running, strict=False):
                 kept.copy_(value.view(kept.shape))
@@ -111,13 +116,6 @@ class ParameterTransfer:
                 target.copy_(buffer.reshape(-1))
             missing.append(absent)
         return missing
-
-
-def flat_of(p: torch.Tensor) -> torch.Tensor:
-    """Return a writable 1-D view of ``p``, making it contiguous if necessary."""
-    if not p.is_contiguous():
-        p.data = p.data.contiguous()
-    return p.data.view(-1)
 
 
 def work(ctx: Context) -> Iterator[SafePoint]:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import TaskError
+from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.update import Dense, Entry, Rows, Update
 
 
@@ -23,7 +24,7 @@ def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str
             into.entries[name] = sparse_rows(name, p)
         elif (grad := p.grad) is not None:
             if grad.is_sparse:  # this parameter had dense gradients in the preflight
-                grad = p.grad = grad.to_dense()
+                grad = p.grad = in_layout_of(grad.to_dense(), p)
             into.entries[name] = Dense(grad)
     return into
 
@@ -36,7 +37,7 @@ def assign_gradients(update: Update, params: Mapping[str, nn.Parameter]) -> None
             p.grad = None
         elif isinstance(entry, Dense):
             if p.grad is not entry.tensor:
-                p.grad = entry.tensor
+                p.grad = in_layout_of(entry.tensor, p)
         else:
             p.grad = coalesced(entry)
 

@@ -28,6 +28,7 @@ from weft.patterns.federated.client.vectorized_batches import ClientGroup, Group
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.patterns.training.attributes.attribute_state import AttributeState
+from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.patterns.training.precision import full_precision
 from weft.task import Task, count_examples
@@ -172,6 +173,8 @@ class VectorizedClients:
             gradients, losses = self.step(self.inputs[computed], batch, spec, weights)
             for p, gradient, start in zip(stepped, gradients, start_values, strict=True):
                 p.grad = gradient if computed == active else gradient[:active]
+                if self.global_model.separate:  # the optimizer is fused, and the traced graph may transpose a gradient
+                    p.grad = in_layout_of(p.grad, p)
                 if request.pull:  # before the correction, because SCAFFOLD's control variates include this term
                     p.grad.add_(p - start[:active], alpha=request.pull)
             if corrections is not None:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
@@ -20,6 +20,7 @@ from weft.errors import Incompatible
 from weft.patterns.model_parallel.blocks import outermost, with_own_parameters
 from weft.patterns.model_parallel.replica.dtensors import full_tensor, local
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
+from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
 from weft.patterns.training.parameter_replacement import keeping_attributes
 
 
@@ -64,16 +65,14 @@ def shard(modules: Sequence[nn.Module], mesh: DeviceMesh, reshard: bool, log: We
     for model in modules:
         before = dict(model.named_parameters())
         check(model, mesh.device_type)
-        for p in before.values():
-            p.data = p.data.contiguous()
         names = {module: name for name, module in model.named_modules()}
         blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
         with keeping_attributes(model):
             for block in blocks.values():
                 # a container is never called, so it would never be gathered
                 if type(block).forward is not nn.Module.forward:
-                    fully_shard(block, mesh=mesh, reshard_after_forward=reshard)
-            fully_shard(model, mesh=mesh, reshard_after_forward=reshard)
+                    shard_module(block, mesh=mesh, reshard_after_forward=reshard)
+            shard_module(model, mesh=mesh, reshard_after_forward=reshard)
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
         for name, new in model.named_parameters():

@@ -15,7 +15,7 @@ from typing import cast
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from weft.comm.link import Link
@@ -28,6 +28,7 @@ from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameter
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks, keep_gathered_during_backward
+from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 
@@ -99,9 +100,9 @@ class ModelPartitioner:
             return
         for block in map(model.get_submodule, blocks):
             self._complete(model, block, tensor)
-            fully_shard(block, mesh=self.mesh[SHARDED], reshard_after_forward=reshard)
+            shard_module(block, mesh=self.mesh[SHARDED], reshard_after_forward=reshard)
         self._complete(model, model, tensor)
-        fully_shard(model, mesh=self.mesh[SHARDED])
+        shard_module(model, mesh=self.mesh[SHARDED])
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
@@ -134,8 +135,5 @@ class ModelPartitioner:
         Parameters that are used together with sharded activations (``tensor.within``) become replicated DTensors.
         """
         self._initialise(part)
-        for p in part.parameters():
-            if not (isinstance(p, DTensor) or p.is_contiguous()):  # channels_last, or transposed
-                p.data = p.data.contiguous()
         if tensor is not None:
             replicate_parameters(model, part, tensor.within, self.first_names, self.mesh[TENSOR])

@@ -52,6 +52,8 @@ def parallelize_model(
     for name, style in facts.styles.items():
         if before is not None:
             before(modules[name])
+        for p in modules[name].parameters(recurse=False):
+            p.data = p.data.contiguous()  # PyTorch makes the shard contiguous, but would keep the DTensor's strides
         buffers = dict(modules[name]._buffers)
         parallelize_module(modules[name], mesh, style_of(style, name in facts.spread), src_data_rank=None)
         modules[name]._buffers.update(buffers)  # PyTorch converts buffers to DTensors, which links cannot send
@@ -78,7 +80,7 @@ def replicate_parameters(
         for name, p in list(module.named_parameters(recurse=False)) if module in inside else ():
             known = first[f"{prefix}.{name}" if prefix else name]
             if known in names and not isinstance(p, DTensor):
-                whole = DTensor.from_local(p.detach(), mesh, [Replicate()], run_check=False)
+                whole = DTensor.from_local(p.detach().contiguous(), mesh, [Replicate()], run_check=False)
                 module._parameters[name] = made.setdefault(id(p), nn.Parameter(whole, requires_grad=p.requires_grad))
 
 

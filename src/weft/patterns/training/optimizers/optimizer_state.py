@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from weft.errors import CheckpointError, Incompatible
+from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
 from weft.patterns.training.saved_tensors import place_like
 from weft.resilience.checkpoint.state import encode
@@ -108,7 +109,8 @@ def load_optimizer_state_by_name(
         dict(group) | {"params": [position[n] for n in members]}
         for group, members in zip(state["param_groups"], own, strict=True)
     ]
-    outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in state["state"].items()}
+    states = {name: _state_in_layout_of(each, params[name]) for name, each in state["state"].items()}
+    outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in states.items()}
     inner = inner_optimizers(optimizer)
     shared = [  # loading creates new group dicts, but a nested optimizer may share the old ones
         (each, k, number)
@@ -126,7 +128,16 @@ def load_optimizer_state_by_name(
     for each, k, number in shared:
         each.param_groups[k] = optimizer.param_groups[number]
     for k, each in enumerate(inner):
-        _load_inner(each, f"{INNER}{k}.", optimizer, names, state["state"])
+        _load_inner(each, f"{INNER}{k}.", optimizer, names, states)
+
+
+def _state_in_layout_of(state: Mapping[str, Any], param: nn.Parameter) -> dict[str, Any]:
+    """Give the state's elementwise tensors the layout of ``param``. Another pattern may have saved them in another."""
+    result = dict(state)
+    for key, value in state.items():
+        if isinstance(value, torch.Tensor) and value.shape == param.shape:
+            result[key] = in_layout_of(value, param)
+    return result
 
 
 def _load_inner(

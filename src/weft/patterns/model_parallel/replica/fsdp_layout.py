@@ -1,0 +1,44 @@
+"""``fully_shard`` for parameters in any memory layout. FSDP itself accepts only contiguous ones."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
+from torch.distributed.tensor import DTensor
+
+
+def shard_module(module: nn.Module, **options: Any) -> None:
+    """Apply ``fully_shard`` with ``options``. The shards are contiguous, and gathered parameters keep their strides."""
+    strides = {
+        (owner, name): torch.empty_like(p, device="meta").stride()
+        for owner in module.modules()
+        for name, p in owner.named_parameters(recurse=False)
+        if not isinstance(p, DTensor)
+    }
+    for owner, name in strides:
+        p = owner.get_parameter(name)
+        p.data = p.data.contiguous()
+    fully_shard(module, **options)
+    for group in cast(FSDPModule, module)._get_fsdp_state()._fsdp_param_groups:
+        for param in group.fsdp_params:
+            original = strides.get((param._module_info.module, param._module_info.param_name))
+            if original is not None and original != param._contiguous_orig_stride:
+                gather_with_strides(param, original)
+
+
+def gather_with_strides(param: FSDPParam, strides: tuple[int, ...]) -> None:
+    """Rearrange ``param`` in place after each all-gather, which delivers its elements in row-major order."""
+    row_major = param._contiguous_orig_stride
+    param._contiguous_orig_stride = strides  # FSDP views the gathered memory with these
+    init_unsharded_param = param.init_unsharded_param
+
+    def init_and_rearrange() -> None:
+        init_unsharded_param()  # type: ignore[no-untyped-call]
+        gathered = param.unsharded_param.data  # autograd must not see the write, because backward gathers again
+        gathered.copy_(gathered.as_strided(gathered.shape, row_major).clone())
+
+    vars(param)["init_unsharded_param"] = init_and_rearrange
