@@ -14,6 +14,7 @@ import torch.nn.functional as F
 import typer
 from tests.support.command_line import weft_command
 from tests.support.facts import facts_of
+from tests.support.layouts import Strided
 from tests.support.reference import Augmented, Odd, Ragged, Regression, largest, seed
 from tests.support.sequences import Plain, Sequences
 from tests.support.tiers import rest_full
@@ -26,6 +27,7 @@ from weft.config import CHECKED_STEPS, RunFolder
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver import equivalence_check
+from weft.driver.planning.equivalence_plan import EquivalenceRequest
 from weft.driver.request import make_config
 from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, RunFolderError, TaskError
 from weft.events import read_events
@@ -206,6 +208,119 @@ def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
     assert single["tolerance"] < difference(half) <= half["tolerance"] == 2**-8 * (1 + math.sqrt(3))
 
 
+class FrozenBF16(Regression):
+    """Trains a float32 layer through a deep frozen bfloat16 network, whose rounding errors add up."""
+
+    def model(self):
+        blocks = [nn.Sequential(nn.Linear(16, 16), nn.LayerNorm(16), nn.Tanh()) for _ in range(24)]
+        frozen = nn.Sequential(*blocks, nn.Linear(16, 1)).bfloat16().requires_grad_(False)
+        return nn.Sequential(nn.Linear(6, 16), frozen)
+
+    def loss(self, model, batch):
+        x, y = batch
+        return F.mse_loss(model[1](model[0](x).bfloat16()), y.bfloat16())
+
+
+class LossInBF16(Regression):
+    def loss(self, model, batch):
+        x, y = batch
+        return F.mse_loss(model(x).bfloat16(), y.bfloat16()).float()
+
+
+class AutocastInLoss(Regression):
+    def loss(self, model, batch):
+        with torch.autocast("cpu", torch.bfloat16):
+            return super().loss(model, batch)
+
+
+class UnusedBF16(Regression):
+    """Has a bfloat16 parameter and a bfloat16 metric, and neither affects the gradient."""
+
+    def model(self):
+        model = super().model()
+        model.spare = nn.Parameter(torch.ones(3, 3).bfloat16(), requires_grad=False)
+        return model
+
+    def loss(self, model, batch):
+        (model.spare @ model.spare).sum().item()
+        return super().loss(model, batch)
+
+
+AS_WRITTEN = {"dtype": "auto", "workers": 2, "batch": 23}
+
+
+@pytest.mark.filterwarnings("error:.*loss.*:UserWarning")
+@pytest.mark.parametrize(
+    ("task", "too_strict"), [(FrozenBF16, 2**-8 * (1 + math.sqrt(2))), (LossInBF16, 1e-5), (AutocastInLoss, 1e-5)]
+)
+def test_the_tolerance_follows_the_precision_of_the_computation(tmp_path, monkeypatch, task, too_strict):
+    values = checked(tmp_path / "right", task(), **AS_WRITTEN)
+    assert too_strict < difference(values) <= values["tolerance"]
+    scale_one(monkeypatch, "0.weight", 1.5)
+    assert refused(tmp_path, task(), **AS_WRITTEN).parameter == "0.weight"
+
+
+def test_a_low_precision_that_does_not_affect_the_gradient_hides_nothing(tmp_path, monkeypatch):
+    scale_one(monkeypatch, "0.weight", 1.001)
+    assert "exceeds 1e-05" in str(refused(tmp_path, UnusedBF16(), **AS_WRITTEN))
+
+
+@pytest.mark.full
+def test_an_explicit_tolerance_is_never_widened(tmp_path):
+    assert "exceeds 1e-05" in str(refused(tmp_path, FrozenBF16(), tolerance=1e-5, **AS_WRITTEN))
+
+
+class Lora(weft.Task):
+    """PEFT's float32 adapters on a bfloat16 Llama, with padded sequences."""
+
+    def model(self):
+        import peft
+        import transformers
+
+        sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 8, "num_attention_heads": 4}
+        base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, **sizes)).bfloat16()
+        return peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear")).train()
+
+    def data(self):
+        rows = [torch.randint(1, 256, (5 + k % 7,)) for k in range(48)]
+        return rows[:40], rows[40:]
+
+    def collate(self, rows):
+        return nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=-100)
+
+    def num_examples(self, batch):
+        return int((batch[:, 1:] >= 0).sum())
+
+    def loss(self, model, batch):
+        return model(input_ids=batch.clamp(min=0), labels=batch).loss
+
+    def optimizer(self, params):
+        return torch.optim.AdamW(params, lr=1e-3)
+
+
+@pytest.mark.ci
+@pytest.mark.multiprocess
+@pytest.mark.filterwarnings("error:.*Lora.loss.*:UserWarning")
+def test_lora_on_a_bfloat16_model_passes_without_a_warning(tmp_path):
+    pytest.importorskip("peft")
+    checked(tmp_path, Lora(), workers=2, batch=8, dtype="auto", cluster="local")
+
+
+@pytest.mark.full
+def test_clipping_a_large_gradient_is_accurate(tmp_path):
+    class Large(Regression):
+        def model(self):
+            model = nn.Sequential(nn.Linear(6, 3000), nn.Linear(3000, 3000), nn.Linear(3000, 1))
+            model[0].requires_grad_(False)
+            return model
+
+        def optimizer(self, params):
+            return torch.optim.SGD(params, lr=1.0)
+
+    settings = {"dtype": "float32", "steps": 1, "check_equivalence": 1}
+    checked(tmp_path, Large(), workers=2, pattern=AllReduce(clip_norm=1.0), **settings)
+
+
 # -- what is not
 
 
@@ -285,7 +400,7 @@ def test_bf16_does_not_hide_a_wrong_gradient(tmp_path: Path, monkeypatch: pytest
     scale_one(monkeypatch, "0.weight", 1.1)
     error = refused(tmp_path, Regression(), workers=2, dtype="float32", pattern=AllReduce(autocast="bf16"))
     assert error.parameter == "0.weight"
-    assert "a few thousandths" in str(error)
+    assert "--dtype float32" in str(error)
 
 
 @pytest.mark.full
@@ -297,22 +412,31 @@ def test_a_gradient_that_is_no_number_is_refused(tmp_path: Path, monkeypatch: py
     assert "A gradient is NaN or infinite" in str(error)
 
 
-def test_a_wrong_optimizer_step_shows_in_the_next_gradient(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("wrong_step", [1, CHECKED_STEPS])
+def test_a_wrong_update_is_rejected_even_in_the_last_step(tmp_path, monkeypatch, wrong_step):
     apply = Replica.apply
 
-    def twice(self: Replica, update: Update) -> None:
+    def moved(self, update):
         apply(self, update)
-        with torch.no_grad():
-            self.params["2.bias"] += 1e-3
+        if self.step == wrong_step:
+            self.params["2.bias"].data += 1e-6
 
-    monkeypatch.setattr(Replica, "apply", twice)
-    assert "at step 2" in str(refused(tmp_path, Regression(), workers=2))
+    monkeypatch.setattr(Replica, "apply", moved)
+    error = refused(tmp_path, Regression(), workers=2)
+    assert f"at step {wrong_step}: the gradients agree, but the parameters then differ" in str(error)
+    assert error.parameter == "2.bias"
 
 
 @pytest.mark.full
-def test_one_step_tells_nothing_of_the_optimizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_step_detects_a_missing_update(tmp_path, monkeypatch):
     monkeypatch.setattr(Replica, "apply", lambda self, update: setattr(self, "step", self.step + 1))
-    checked(tmp_path, Regression(), workers=2, check_equivalence=1)
+    refused(tmp_path, Regression(), workers=2, check_equivalence=1)
+
+
+def test_the_reference_does_not_inherit_the_layout_of_the_gradients(tmp_path, monkeypatch):
+    checked(tmp_path / "right", Strided(), workers=2)
+    monkeypatch.setattr("weft.patterns.training.collected_gradients.in_layout_of", lambda tensor, param: tensor)
+    assert "at step 1: the gradients agree" in str(refused(tmp_path, Strided(), workers=2))
 
 
 @pytest.mark.full
@@ -447,7 +571,9 @@ def test_the_bound_of_bf16_grows_with_the_root_of_the_pieces() -> None:
         config = make_config(
             "digits", pattern, "local", {}, {}, None, workers, partition="shuffle", check_equivalence=1
         )
-        return equivalence_check.tolerance_of(config, equivalence_check.loop_of(pattern), facts_of())
+        loop = equivalence_check.loop_of(pattern)
+        request = EquivalenceRequest(config=config, facts=facts_of(), total_steps=1, steps=1, loop=loop, folder="")
+        return request.initial_tolerance
 
     assert bound(1) == 2 / 256
     assert bound(4) == bound(2, accumulate=2) == 3 / 256

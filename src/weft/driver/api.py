@@ -124,8 +124,8 @@ def run(
         track: Trackers to log to, as a list or separated by commas: "wandb", "mlflow", "tensorboard".
         metrics_port: The port for Prometheus metrics. 0 picks a free port, and -1 disables them.
         insecure: Allow unencrypted, unauthenticated traffic between hosts.
-        check_equivalence: First compare the gradients of this many steps with a single process. True means 3.
-        tolerance: The largest relative gradient difference that the check accepts. None chooses it by dtype.
+        check_equivalence: First compare this many steps with a single process. True means 3.
+        tolerance: The largest relative difference that the check accepts. None derives it from the task's precision.
         run_dir: The run folder. Defaults to a new folder in runs/.
         faults: Faults from ``weft.testing`` to inject.
         observer: A ``weft.Observer`` that receives every event. Without one, warnings are issued as Python warnings.

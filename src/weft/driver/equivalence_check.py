@@ -1,8 +1,8 @@
 """`--check-equivalence`: verify before training that the first steps match those of a single process.
 
-Temporary workers with the run's layout take the steps, and rank 0 writes each full gradient to the run folder. A single
-process then computes the same global batches in a plain loop and compares the gradients (``weft.runtime.equivalence``).
-The files are deleted afterwards.
+Temporary workers with the run's layout take the steps, and rank 0 writes the full gradients and parameters to the run
+folder. A single process then computes the same global batches in a plain loop and compares both
+(``weft.runtime.equivalence``). The files are deleted afterwards.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 
 from weft.clusters.base import Session
 from weft.config import EQUIVALENCE, RunFolder
-from weft.driver.planning.equivalence_plan import EquivalenceRequest, loop_of, microbatches_of, tolerance_of
+from weft.driver.planning.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
 from weft.driver.planning.equivalence_result import Equivalence, failure_message
 from weft.driver.planning.prepare import Prepared
 from weft.driver.temporary_workers import call, call_all
@@ -40,18 +40,17 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         total_steps=prepared.total_steps,
         steps=config.check_equivalence,
         loop=loop,
-        tolerance=tolerance_of(config, loop, facts),
         folder=str(place),
     )
     lost: MemberFailed | None = None
     try:
-        make_room(place, order.steps * sum(p.nbytes for p in facts.params if p.trainable))
+        make_room(place, 2 * order.steps * sum(p.nbytes for p in facts.params if p.trainable))
         links = [dataclasses.replace(link, port=0) for link in prepared.links]
         try:
             call_all(
                 session,
                 observer,
-                "weft.runtime.equivalence:take_steps",
+                "weft.runtime.equivalence.recorded_steps:take_steps",
                 msgspec.to_builtins(order),
                 links,
                 on_message=lambda _: None,
@@ -59,14 +58,14 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
                 silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
             )
         except MemberFailed as error:
-            lost, kept = error, len(list(place.glob("*.json")))
+            lost, kept = error, len(list(place.glob(f"{GRADIENTS}-*.json")))
             if not kept:
                 raise
             order = msgspec.structs.replace(order, steps=kept)
         reply = call(
             session,
             observer,
-            "weft.runtime.equivalence:compare",
+            "weft.runtime.equivalence.comparison:compare",
             msgspec.to_builtins(order),
             doing="in a single process, on the global batch",
             who="reference",
@@ -78,14 +77,14 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         shutil.rmtree(place, ignore_errors=True)
     found = msgspec.convert(reply["found"], Equivalence, strict=False)
     if not found.holds:
-        raise NotEquivalent(failure_message(found, facts, loop), parameter=found.worst.name) from lost
+        raise NotEquivalent(failure_message(found, facts), parameter=found.parameter) from lost
     if lost is not None:
         raise lost
     return found
 
 
 def make_room(place: Path, nbytes: int) -> None:
-    """Create an empty folder for the recorded gradients, and check that the disk has ``nbytes`` free."""
+    """Create an empty folder for the recorded steps, and check that the disk has ``nbytes`` free."""
     try:
         shutil.rmtree(place, ignore_errors=True)  # left over from a check that was killed
         place.mkdir()
@@ -94,7 +93,7 @@ def make_room(place: Path, nbytes: int) -> None:
         raise RunFolderError(f"Cannot write {str(place)!r}: {error.strerror}. Choose a writable --run-dir.") from error
     if free < nbytes:
         raise RunFolderError(
-            f"The equivalence check needs {format_bytes(nbytes)} of disk space for gradients in {str(place)!r}, but "
+            f"The equivalence check needs {format_bytes(nbytes)} of disk space in {str(place)!r}, but "
             f"only {format_bytes(free)} are free. Compare fewer steps (--check-equivalence=1), or choose another "
             "--run-dir."
         )

@@ -116,7 +116,7 @@ SETTINGS: dict[str, Setting] = {
     "metrics_port": Setting("Serve Prometheus metrics on this loopback port. 0 picks a free port, and -1 disables it."),
     "insecure": Setting("Allow unencrypted, unauthenticated traffic between hosts, which Gloo and NCCL need."),
     "check_equivalence": Setting(
-        "First compare the gradients of K steps with a single process, and do not train if they differ.",
+        "First compare K steps with a single process, and do not train if they differ.",
         f"off; {CHECKED_STEPS} if K is omitted",
         metavar="[K]",
         resumes=False,

@@ -15,6 +15,7 @@ TOLERANCES = {"float64": 1e-9, "float32": 1e-5}
 GPU_TOLERANCES = TOLERANCES | {"float32": 1e-4}  # cuDNN's Winograd and FFT convolutions lose more than summation
 F16 = 2.0**-8  # float16 has 11 bits of precision, and summation loses some
 BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
+GRADIENTS, PARAMETERS = "gradients", "parameters"  # the prefixes of the files that the workers record
 
 
 class LoopOptions(msgspec.Struct, frozen=True):
@@ -33,8 +34,30 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     total_steps: int
     steps: int  # the number of steps to compare
     loop: LoopOptions
-    tolerance: float
     folder: str
+
+    @property
+    def initial_tolerance(self) -> float:
+        """The tolerance for the dtypes of the gradients. Unless the user has set it, the reference may widen it."""
+        if self.config.tolerance is not None:
+            return self.config.tolerance
+        dtypes = {p.dtype for p in self.facts.params if p.trainable}
+        if self.loop.autocast:
+            dtypes.add("bfloat16")
+        return max(map(self.base_tolerance, dtypes))
+
+    def base_tolerance(self, dtype: str) -> float:
+        """Return the accepted difference for a computation in ``dtype``, relative to the norm of the gradient.
+
+        A different order of summation changes a few ulps, far less than the float64 and float32 tolerances. In
+        bfloat16, the workers round the gradient g_i of each of n micro-batches with an error of at most u |g_i|. A
+        single process rounds their sum g with an error of at most u |g|. The g_i are assumed to be aligned or
+        independent, so sum |g_i| <= sqrt(n) |g|, and the relative difference is at most u (1 + sqrt(n)).
+        """
+        if dtype == "bfloat16":
+            return BF16 * (1 + math.sqrt(self.config.workers * self.loop.accumulate))
+        tolerances = TOLERANCES if self.facts.device == "cpu" else GPU_TOLERANCES
+        return tolerances.get(dtype, F16)
 
 
 def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
@@ -49,22 +72,6 @@ def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
 
 def microbatches_of(facts: Facts) -> int:
     return facts.pipeline.microbatches if facts.pipeline else 1
-
-
-def tolerance_of(config: Config, loop: LoopOptions, facts: Facts) -> float:
-    """Return the largest accepted gradient difference, relative to the gradient norm of a single process.
-
-    A different order of summation changes a few ulps, far less than the float64 and float32 tolerances. Under autocast,
-    the workers round the gradient g_i of each of n micro-batches to bfloat16, with an error of at most u |g_i|. A
-    single process rounds their sum g, with an error of at most u |g|. The g_i are assumed to be aligned or independent,
-    so sum |g_i| <= sqrt(n) |g|, and the relative difference is at most u (1 + sqrt(n)).
-    """
-    if config.tolerance is not None:
-        return config.tolerance
-    if loop.autocast or any(p.trainable and p.dtype == "bfloat16" for p in facts.params):
-        return BF16 * (1 + math.sqrt(config.workers * loop.accumulate))
-    tolerances = TOLERANCES if facts.device == "cpu" else GPU_TOLERANCES
-    return max(tolerances.get(p.dtype, F16) for p in facts.params if p.trainable)
 
 
 def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:
@@ -82,9 +89,7 @@ def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: 
         )
     if why := pattern.why_not_equivalent(facts, steps):
         raise Incompatible(f"check_equivalence={steps} is not supported here: {why}.")
-    tolerance = tolerance_of(config, loop_of(pattern, microbatches_of(facts)), facts)
-    return {
-        "equivalence": (
-            f"the first {steps} steps are compared with a single process, within {tolerance:.2g} of the gradient norm"
-        )
-    }
+    bound = "the rounding error of the task's precision"
+    if config.tolerance is not None:
+        bound = f"{config.tolerance:.2g} of the gradient norm"
+    return {"equivalence": f"the first {steps} steps are compared with a single process, within {bound}"}

@@ -7,18 +7,20 @@ from typing import Any
 
 import msgspec
 
-from weft.driver.planning.equivalence_plan import LoopOptions
+from weft.driver.planning.equivalence_plan import F16
 from weft.patterns.facts import Facts
 
 
 class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """How the workers' gradient differs from that of a single reference process in one step.
+    """How the workers' gradient and update differ from those of a single reference process in one step.
 
     Attributes:
         difference: The difference over all parameters, relative to the norm of the full reference gradient.
         name: The parameter whose gradient differs most.
         worst: The difference in that parameter, relative to the norm of the full reference gradient.
         own: The same difference, relative to the norm of that parameter's reference gradient.
+        update_difference: The difference in the parameters after the update, relative to the size of all updates.
+        update_name: The parameter that differs most after the update.
     """
 
     step: int
@@ -29,10 +31,12 @@ class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
     shape: tuple[int, ...]
     worst: float
     own: float
+    update_difference: float = 0.0
+    update_name: str = ""
 
 
 class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of an equivalence check, which compares the workers' gradients with those of a single process.
+    """The result of an equivalence check, which compares the workers' steps with those of a single process.
 
     Attributes:
         by_shares: Whether the single process computed each local batch with that worker's random state. This is
@@ -53,7 +57,16 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holds(self) -> bool:
-        return self.worst.difference <= self.tolerance
+        return self.updates_agree and self.worst.difference <= self.tolerance
+
+    @property
+    def updates_agree(self) -> bool:
+        return self.steps[-1].update_difference <= self.tolerance
+
+    @property
+    def parameter(self) -> str:
+        """The name of the parameter that differs most."""
+        return self.worst.name if self.updates_agree else self.steps[-1].update_name
 
     @property
     def text(self) -> str:
@@ -91,21 +104,44 @@ def describe_worst_step(found: Equivalence) -> str:
     )
 
 
-def failure_message(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
+def failure_message(found: Equivalence, facts: Facts) -> str:
+    if found.updates_agree:
+        finding = f"{describe_worst_step(found)}. {cause(found, facts)}"
+    else:
+        finding = describe_wrong_update(found.steps[-1], facts)
     return (
-        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {describe_worst_step(found)}. "
-        f"{cause(found, facts, loop)} Nothing was trained. To train anyway, remove --check-equivalence. To allow a "
-        "larger difference, set --tolerance."
+        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {finding} Nothing was "
+        "trained. To train anyway, remove --check-equivalence. To allow a larger difference, set --tolerance."
     )
 
 
-def cause(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
+def describe_wrong_update(step: StepComparison, facts: Facts) -> str:
+    """Describe a step whose gradients agree but whose update does not, and give the likely cause."""
+    finding = (
+        f"step {step.step}: the gradients agree, but the parameters then differ by "
+        f"{format_upper_bound(step.update_difference)} of their movement, most in {step.update_name}."
+    )
+    if not facts.optimizer.is_elementwise and (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small):
+        return (
+            f"{finding} The difference comes from applying {facts.optimizer.name} to parameter shards, because it "
+            "needs the full parameter (for a norm, or a low-precision matrix). Use an elementwise optimizer, or "
+            "--pattern allreduce."
+        )
+    return (
+        f"{finding} The optimizer may read more than the gradients, or the task may write to parameters. If neither "
+        "is the case, this is a bug in Weft, so please report it."
+    )
+
+
+def cause(found: Equivalence, facts: Facts) -> str:
     """Return the likely cause of a failed equivalence check and its remedy, for the error message."""
     worst = found.worst
     if not math.isfinite(worst.difference):
         return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."
     running = [b.name for b in facts.running]
-    rounding = " With autocast=bf16, rounding alone causes a difference of a few thousandths." if loop.autocast else ""
+    rounding = ""
+    if found.tolerance >= F16:
+        rounding = " To rule out 16-bit rounding, repeat the check with --dtype float32 and without autocast."
     if found.agrees_by_shares and running:
         piece = "micro-batch" if facts.pipeline else "local batch"
         return (
@@ -128,17 +164,6 @@ def cause(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
         return (
             "A single process matches the workers if it computes the local batches one by one. "
             f"{about_loss.removesuffix('.')}.{rounding}"
-        )
-    if (
-        len(found.steps) > 1
-        and not facts.optimizer.is_elementwise
-        and not facts.pipeline
-        and (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small)
-    ):
-        return (
-            "Step 1 was equal, so the gradients are correct. The difference comes from applying "
-            f"{facts.optimizer.name} to parameter shards, because it needs the full parameter (for a norm, or a "
-            f"low-precision matrix). Use an elementwise optimizer, or --pattern allreduce.{rounding}"
         )
     shares = "even if a single process computes each local batch with that worker's random state"
     return (

@@ -21,6 +21,7 @@ from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.precision import full_precision
+from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples
 
 TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
@@ -74,23 +75,25 @@ def gradients_average(
     """
     batches = [batch(part) for part in parts]
     one, other, both = (gradient(task, model, each, changed, training) for each in batches)
-    rounding = rounding_tolerance(both) * float(both.norm())
-    if float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) > rounding:
-        return None
+    norm = float(both.norm())
+
+    def difference_of_rerun() -> float:
+        return float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) / norm
+
     of_one, of_other, _ = (count_examples(task, each) for each in batches)
     joined = (of_one * one + of_other * other) / (of_one + of_other)
-    return float((both - joined).norm()) <= TOLERANCE * float((one - other).norm()) + rounding
+    error = float((both - joined).norm()) - TOLERANCE * float((one - other).norm())
+    if error <= ROUNDING * norm:
+        return True
+    noise = difference_of_rerun()
+    rounding = rounding_tolerance(difference_of_rerun, base_tolerance)
+    if noise > rounding:
+        return None
+    return error <= rounding * norm
 
 
-def rounding_tolerance(found: Tensor) -> float:
-    """Return the relative rounding error to allow in the gradient ``found``.
-
-    The tolerance is looser under autocast, which is assumed if over 1% of the nonzero values are exactly representable
-    in 16 bits.
-    """
-    numbers = found[found != 0]
-    fit = [(numbers.to(kind).double() == numbers).double().mean() for kind in (torch.bfloat16, torch.float16)]
-    return ROUNDING_OF_16_BITS if max(fit, default=0) > 0.01 else ROUNDING
+def base_tolerance(dtype: str) -> float:
+    return ROUNDING if dtype in ("float64", "float32") else ROUNDING_OF_16_BITS
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:

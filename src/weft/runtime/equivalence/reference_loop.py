@@ -1,42 +1,29 @@
-"""The processes of ``--check-equivalence``, which compares the first distributed steps with a single process.
-
-Rank 0 saves each step's gradients as consecutive .npy arrays in one file, and their names and the global loss in a JSON
-file. The saved gradients are streamed, so only one of them is in memory at a time.
-"""
+"""The single-process training loop that ``--check-equivalence`` compares the workers with."""
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Iterator
 
-import msgspec
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from weft.clusters.base import ProcessHandle
 from weft.comm.link import SoloLink
-from weft.config import TaskRef
 from weft.data.partition import Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
 from weft.driver.planning.equivalence_plan import EquivalenceRequest
-from weft.driver.planning.equivalence_result import Equivalence, StepComparison
 from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import worker_device
-from weft.patterns.training.exchange import Exchange, trainable
+from weft.patterns.training.exchange import trainable
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.precision import full_precision, use_full_precision
-from weft.patterns.training.replica import NULL_CONTEXT, Replica, split_microbatches
+from weft.patterns.training.replica import NULL_CONTEXT, split_microbatches
 from weft.patterns.training.rng_state import (
     host_rng_state,
     optimizer_step_rng,
@@ -47,109 +34,7 @@ from weft.patterns.training.rng_state import (
     set_host_rng_state,
 )
 from weft.patterns.training.task_device import assign_device, build_model
-from weft.patterns.update import Update
-from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 from weft.task import Parameters, Task
-from weft.task_loading import load_task
-
-
-class SavedStep(msgspec.Struct, frozen=True):
-    """The metadata saved with a distributed step. ``names`` lists the parameters in the order of their gradients."""
-
-    names: list[str]
-    loss: float
-
-
-def load_in_full_precision(ref: TaskRef) -> Task:
-    """Load a task whose loss turns reduced precision off again, in case its module or ``model()`` has turned it on."""
-    task = load_task(ref)
-    loss_of = task.loss
-
-    def loss(model: nn.Module, batch: Any) -> Tensor:
-        use_full_precision()
-        return loss_of(model, batch)
-
-    task.loss = loss  # type: ignore[method-assign]
-    return task
-
-
-# -- the distributed run
-
-
-@full_precision()
-def take_steps(seat: ProcessHandle) -> None:
-    """Run the first steps of the distributed run, and save their gradients on rank 0."""
-    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
-    rank = seat.spec.member
-
-    def watch(replica: Replica, exchange: Exchange, update: Update) -> None:
-        whole = exchange.whole(update)
-        if rank == 0:
-            report = replica.report
-            save_gradients(Path(order.folder), replica.step + 1, whole, sum(report.losses) / sum(report.weights))
-        deque(whole, maxlen=0)  # the other ranks must take part in the gathers
-
-    names = [group.name for group in groups_of_rank(order.config, order.facts, rank)]
-    with (
-        open_links(seat, order.config, names) as links,
-        first_steps(seat, links, order.config, order.facts, order.total_steps, watch, load_in_full_precision) as points,
-    ):
-        deque(islice(points, order.steps), maxlen=0)
-
-
-def save_gradients(folder: Path, step: int, whole: Iterator[tuple[str, Tensor]], loss: float) -> None:
-    names = []
-    with (folder / f"{step}.npy").open("wb") as file:
-        for name, tensor in whole:
-            names.append(name)
-            np.save(file, (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).detach().cpu().numpy())
-    (folder / f"{step}.json").write_bytes(msgspec.json.encode(SavedStep(names, loss)))
-
-
-def load_gradients(folder: Path, step: int) -> tuple[SavedStep, Iterator[tuple[str, Tensor]]]:
-    about = msgspec.json.decode((folder / f"{step}.json").read_bytes(), type=SavedStep)
-
-    def tensors() -> Iterator[tuple[str, Tensor]]:
-        with (folder / f"{step}.npy").open("rb") as file:
-            for name in about.names:
-                yield name, torch.from_numpy(np.load(file))
-
-    return about, tensors()
-
-
-# -- the single-process reference
-
-
-@full_precision()
-def compare(seat: ProcessHandle) -> None:
-    """Compare the saved steps with a single process, and stop at the first step that exceeds the tolerance.
-
-    After each comparison, the single process applies the distributed gradient instead of its own. This keeps rounding
-    errors from accumulating, which matters because AdamW amplifies them for gradients near 0. A bug in the distributed
-    optimizer step still shows up in the gradients of the next step.
-    """
-    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
-    torch.set_num_threads(order.config.threads)
-    one, folder = ReferenceLoop(order, load_in_full_precision(order.config.task)), Path(order.folder)
-    by_shares, agrees, steps = False, False, list[StepComparison]()
-    for step in range(1, order.steps + 1):
-        one.draw()
-        loss = math.nan
-        if not by_shares:
-            loss, by_shares = one.run_global_batch()
-        if by_shares:
-            loss = one.run_local_batches()
-        steps.append(difference(step, one.gradients(), folder, loss))
-        if not steps[-1].difference <= order.tolerance:
-            if not by_shares:
-                loss = one.run_local_batches()
-                agrees = difference(step, one.gradients(), folder, loss).difference <= order.tolerance
-            break
-        one.apply(load_gradients(folder, step)[1])
-        for path in folder.glob(f"{step}.*"):
-            path.unlink()
-    found = Equivalence(tolerance=order.tolerance, by_shares=by_shares, steps=steps, agrees_by_shares=agrees)
-    seat.send({"found": msgspec.to_builtins(found)})
 
 
 class ReferenceLoop:
@@ -168,6 +53,7 @@ class ReferenceLoop:
         self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.step = 0
+        self.path_length = 0.0  # the sum of the norms of all updates
         self.least = order.facts.least_examples
         self.least_in_piece = 2 if order.facts.running else self.least
         self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.optimizer.is_random
@@ -176,10 +62,10 @@ class ReferenceLoop:
         places = [(rank, self.world) for rank in range(self.world)] if fixed else [(0, 1)]
         self.feeds = [make_feed(train, self._context(order, *place)) for place in places]
         self.seeds = [key_int(config.seed, "step", rank) >> 1 for rank in range(self.world)]
-        self.hosts = []  # the state of Python's and NumPy's generators, by worker
+        self.next_hosts = []  # the state of Python's and NumPy's generators for the next step, by worker
         for rank in range(self.world):
             seed_everything(key_int(config.seed, "worker", rank, 0))
-            self.hosts.append(host_rng_state())
+            self.next_hosts.append(host_rng_state())
 
     def _context(self, order: EquivalenceRequest, rank: int, world: int) -> Context:
         return Context(
@@ -202,6 +88,7 @@ class ReferenceLoop:
             (joined,), bounds = drawn, range(self.world + 1)
             drawn = [joined[slice(*part_of(len(joined), bounds, rank))] for rank in range(self.world)]
         self.shares: list[Indices] = drawn
+        self.hosts = self.next_hosts.copy()
         self.buffers = {name: b.detach().clone() for name, b in self.model.named_buffers()}
 
     def run_global_batch(self) -> tuple[float, bool]:
@@ -225,7 +112,7 @@ class ReferenceLoop:
                 if len(piece):
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
                     losses, weights = losses + loss * weight, weights + weight
-            self.hosts[rank] = host_rng_state()
+            self.next_hosts[rank] = host_rng_state()
         for gradient in self.gradients().values():
             gradient /= weights
         return losses / weights
@@ -281,22 +168,25 @@ class ReferenceLoop:
         return {name: p.grad for name, p in self.params.items() if p.grad is not None}
 
     def apply(self, gradients: Iterator[tuple[str, Tensor]]) -> None:
-        """Step the optimizer and the scheduler with the distributed run's ``gradients``, after any clipping.
+        """Step the optimizer and the scheduler with the values of the workers' ``gradients``, after any clipping.
 
-        Where the reference computed a sparse gradient, that gradient is used instead.
+        The values are copied into the tensors that autograd created here, so the reference keeps its own layouts.
         """
         own = self.gradients()
         self._clear_gradients()
         for name, gradient in gradients:
-            mine = own.pop(name, None)
-            self.params[name].grad = mine if mine is not None and mine.is_sparse else gradient.to(self.params[name])
+            param = self.params[name]
+            mine = own.pop(name) if name in own else torch.empty_like(param)
+            param.grad = gradient.to(param).sparse_mask(mine.coalesce()) if mine.is_sparse else mine.copy_(gradient)
         if (largest := self.loop.clip_norm) is not None:
             found = list(self.gradients().values())
             scale = largest / (math.sqrt(sum(squared_norm(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
             for gradient in found if scale < 1 else ():
                 gradient *= scale
+        before = {name: p.detach().to("cpu", copy=True) for name, p in self.params.items()}
         with optimizer_step_rng(self.seed, self.step) if self.step_draws else NULL_CONTEXT:
             self.optimizer.step()
+        self.path_length += math.sqrt(sum(squared_norm(p.detach().cpu() - before[n]) for n, p in self.params.items()))
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
@@ -308,33 +198,3 @@ def squared_norm(tensor: Tensor) -> float:
         float(torch.linalg.vector_norm(tensor.coalesce().values() if tensor.is_sparse else tensor, dtype=torch.float64))
         ** 2
     )
-
-
-def difference(step: int, gradients: Mapping[str, Tensor], folder: Path, loss: float) -> StepComparison:
-    """Compare a saved distributed step with the reference ``gradients``. A missing gradient counts as zeros."""
-    about, theirs = load_gradients(folder, step)
-    squares = {name: squared_norm(gradient) for name, gradient in gradients.items()}
-    shapes = {name: tuple(gradient.shape) for name, gradient in gradients.items()}
-    squared_errors = dict(squares)  # the value for gradients that the distributed step lacks
-    for name, gradient in theirs:
-        mine, gradient = gradients.get(name), gradient.double()
-        squared_errors[name] = squared_norm(gradient if mine is None else gradient - mine.to_dense().cpu())
-        shapes[name] = tuple(gradient.shape)
-    norm = math.sqrt(sum(squares.values()))
-    worst = max(
-        squared_errors, key=lambda name: squared_errors[name] if math.isfinite(squared_errors[name]) else math.inf
-    )
-    return StepComparison(
-        step=step,
-        difference=ratio(math.sqrt(sum(squared_errors.values())), norm),
-        loss=loss,
-        loss_difference=abs(about.loss - loss),
-        name=worst,
-        shape=shapes[worst],
-        worst=ratio(math.sqrt(squared_errors[worst]), norm),
-        own=ratio(math.sqrt(squared_errors[worst]), math.sqrt(squares.get(worst, 0.0))),
-    )
-
-
-def ratio(a: float, b: float) -> float:
-    return a / b if b else (math.inf if a else 0.0)

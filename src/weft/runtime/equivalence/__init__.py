@@ -1,0 +1,1 @@
+"""The processes of ``--check-equivalence``, which compares the first distributed steps with a single process."""

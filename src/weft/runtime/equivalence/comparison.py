@@ -1,0 +1,125 @@
+"""Compares the recorded steps of the workers with the single-process reference."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import torch
+from torch import Tensor
+
+from weft.clusters.base import ProcessHandle
+from weft.driver.planning.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
+from weft.driver.planning.equivalence_result import Equivalence, StepComparison
+from weft.patterns.training.precision import full_precision
+from weft.patterns.training.rounding import rounding_tolerance
+from weft.runtime.equivalence.recorded_steps import Record, load_in_full_precision, load_record
+from weft.runtime.equivalence.reference_loop import ReferenceLoop, squared_norm
+
+
+@full_precision()
+def compare(seat: ProcessHandle) -> None:
+    """Compare each step's gradients and then its update, and stop at the first that exceeds the tolerance.
+
+    Once the gradients agree, the reference updates its parameters with the values of the workers' gradients. AdamW
+    would otherwise amplify the rounding errors of gradients near 0.
+    """
+    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
+    torch.set_num_threads(order.config.threads)
+    reference = ReferenceLoop(order, load_in_full_precision(order.config.task))
+    folder = Path(order.folder)
+    tolerance = order.initial_tolerance
+    by_shares = agrees_by_shares = False
+    steps: list[StepComparison] = []
+    for step in range(1, order.steps + 1):
+        # Compare the gradients.
+        reference.draw()
+        if not by_shares:
+            loss, by_shares = reference.run_global_batch()
+        if by_shares:
+            loss = reference.run_local_batches()
+        recorded = load_record(folder, GRADIENTS, step)
+        steps.append(compare_gradients(step, reference.gradients(), loss, recorded))
+        if steps[-1].difference > tolerance and order.config.tolerance is None:
+            rerun = reference.run_local_batches if by_shares else reference.run_global_batch
+            measured = rounding_tolerance(partial(difference_of_rerun, reference, rerun), order.base_tolerance)
+            tolerance = max(tolerance, measured)
+        if not steps[-1].difference <= tolerance:
+            if not by_shares:
+                loss = reference.run_local_batches()
+                by_local_batches = compare_gradients(step, reference.gradients(), loss, recorded)
+                agrees_by_shares = by_local_batches.difference <= tolerance
+            break
+
+        # Compare the updated parameters, unless a worker failed in this update.
+        reference.apply(recorded.tensors())
+        with contextlib.suppress(FileNotFoundError):
+            steps[-1] = compare_parameters(steps[-1], reference, load_record(folder, PARAMETERS, step))
+        if not steps[-1].update_difference <= tolerance:
+            break
+        for path in folder.glob(f"*-{step}.*"):
+            path.unlink()
+    found = Equivalence(tolerance=tolerance, by_shares=by_shares, steps=steps, agrees_by_shares=agrees_by_shares)
+    seat.send({"found": msgspec.to_builtins(found)})
+
+
+def difference_of_rerun(reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
+    """Compute the reference's gradients again, and return their difference relative to the norm of the first ones."""
+    first = reference.gradients()
+    rerun()
+    errors = squared_errors(first, reference.gradients().items())
+    return ratio(math.sqrt(sum(errors.values())), math.sqrt(sum(map(squared_norm, first.values()))))
+
+
+def squared_errors(expected: Mapping[str, Tensor], actual: Iterable[tuple[str, Tensor]]) -> dict[str, float]:
+    """Return the squared norm of each gradient's error. A gradient that one side lacks counts as zeros."""
+    errors = {name: squared_norm(gradient) for name, gradient in expected.items()}
+    for name, gradient in actual:
+        error = gradient.to_dense().cpu().double()
+        if name in expected:
+            error = error - expected[name].to_dense().cpu()
+        errors[name] = squared_norm(error)
+    return errors
+
+
+def compare_gradients(step: int, gradients: Mapping[str, Tensor], loss: float, recorded: Record) -> StepComparison:
+    errors = squared_errors(gradients, recorded.tensors())
+    squares = {name: squared_norm(gradient) for name, gradient in gradients.items()}
+    norm = math.sqrt(sum(squares.values()))
+    worst = name_of_largest(errors)
+    tensor = gradients[worst] if worst in gradients else next(t for name, t in recorded.tensors() if name == worst)
+    return StepComparison(
+        step=step,
+        difference=ratio(math.sqrt(sum(errors.values())), norm),
+        loss=loss,
+        loss_difference=abs(recorded.loss - loss),
+        name=worst,
+        shape=tuple(tensor.shape),
+        worst=ratio(math.sqrt(errors[worst]), norm),
+        own=ratio(math.sqrt(errors[worst]), math.sqrt(squares.get(worst, 0.0))),
+    )
+
+
+def compare_parameters(step: StepComparison, reference: ReferenceLoop, recorded: Record) -> StepComparison:
+    """Add the difference in the parameters to ``step``, relative to the total size of the updates so far."""
+    errors = {}
+    for name, tensor in recorded.tensors():
+        param = reference.params[name].detach().cpu()
+        expected = param.double()
+        # Adding a small update to a large parameter rounds it by far more than the tolerance.
+        rounding = step.step * torch.finfo(param.dtype).eps * expected.abs()
+        errors[name] = squared_norm(((tensor - expected).abs() - rounding).clamp(min=0))
+    difference = ratio(math.sqrt(sum(errors.values())), reference.path_length)
+    return msgspec.structs.replace(step, update_difference=difference, update_name=name_of_largest(errors))
+
+
+def name_of_largest(errors: Mapping[str, float]) -> str:
+    return max(errors, key=lambda name: errors[name] if math.isfinite(errors[name]) else math.inf)
+
+
+def ratio(a: float, b: float) -> float:
+    return a / b if b else (math.inf if a else 0.0)
