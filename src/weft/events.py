@@ -24,8 +24,8 @@ memory       peak_bytes (in a step) and held_bytes (between steps) of the first 
 measured     Before the run: world, carrier (the transport), latency_s, bytes_per_s (per worker, with all links busy).
              With ``compress=auto`` also compress, why, ways (each candidate's traffic and compute per exchange).
 trying       text, a progress message before the run.
-equivalence  Before the run: text, detail, tolerance, by_shares, steps. Each step has difference, loss,
-             loss_difference, name, shape, worst, own, update_difference, update_name.
+equivalence  Before the run: text, detail, tolerance, update_tolerance, by_shares, steps. Each step has difference,
+             loss, loss_difference, name, shape, worst, own, update_difference, update_name.
 eval         The validation metrics by name, including loss.
 best         With --keep-best, after a better checkpoint is saved and at the end: metric, direction, step, metrics.
 ended_early  reason. --stop-early or the privacy budget ends the run at this step.

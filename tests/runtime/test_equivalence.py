@@ -270,6 +270,77 @@ def test_an_explicit_tolerance_is_never_widened(tmp_path):
     assert "exceeds 1e-05" in str(refused(tmp_path, FrozenBF16(), tolerance=1e-5, **AS_WRITTEN))
 
 
+class WarmingUp(FrozenBF16):
+    """Counts its own steps, so measuring the rounding must not advance the count."""
+
+    calls = 0
+
+    def loss(self, model, batch):
+        self.calls += model.training
+        return super().loss(model, batch) * self.calls
+
+
+class InferenceBackbone(Regression):
+    """Rounds like a kernel that depends on the batch size, in a backbone that runs in inference mode."""
+
+    def model(self):
+        return nn.Sequential(nn.Linear(6, 16).bfloat16().requires_grad_(False), nn.Linear(16, 1))
+
+    def loss(self, model, batch):
+        x, y = batch
+        with torch.inference_mode():
+            features = model[0]((x * len(x)).bfloat16().div(len(x)))
+        return F.mse_loss(model[1](features.float()), y)
+
+
+class Forbidden(Regression):
+    """Has an infinite parameter, like the forbidden transitions of a CRF."""
+
+    def model(self):
+        model = nn.Linear(6, 3)
+        model.bias.data[2] = -math.inf
+        return model
+
+    def loss(self, model, batch):
+        return F.cross_entropy(model(batch[0]), (batch[1][:, 0] > 0).long())
+
+
+class AddedParameters(Regression):
+    """Autograd gives both parameters the same gradient storage."""
+
+    def model(self):
+        return nn.ParameterList([torch.randn(6), torch.randn(6)])
+
+    def loss(self, model, batch):
+        return (batch[0] + (model[0][None] + model[1][None])).square().mean()
+
+
+class WithMuon(Regression):
+    def model(self):
+        return nn.Sequential(nn.Linear(6, 256, bias=False), nn.Tanh(), nn.Linear(256, 1, bias=False))
+
+    def optimizer(self, params):
+        return torch.optim.Muon(params, lr=1e-4)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("task", [WarmingUp, InferenceBackbone, Forbidden, AddedParameters, WithMuon])
+def test_unusual_but_correct_tasks_pass(tmp_path, task):
+    checked(tmp_path, task(), pattern=AllReduce(clip_norm=0.1), **AS_WRITTEN)
+
+
+@pytest.mark.full
+def test_rounding_does_not_excuse_a_loss_that_the_preflight_warned_about(tmp_path):
+    class Deep(Uncounted):
+        def model(self):
+            blocks = [nn.Sequential(nn.Linear(16, 16), nn.LayerNorm(16), nn.Tanh()) for _ in range(24)]
+            return nn.Sequential(nn.Linear(6, 16), *blocks, nn.Linear(16, 1))
+
+    error = refused(tmp_path, Deep(), pattern=AllReduce(autocast="bf16"), **AS_WRITTEN)
+    assert "exceeds 0.0094" in str(error)
+    assert "Define num_examples" in str(error)
+
+
 class Lora(weft.Task):
     """PEFT's float32 adapters on a bfloat16 Llama, with padded sequences."""
 

@@ -6,11 +6,13 @@ from unittest import mock
 
 import pytest
 import torch
+from tests.support.reference import distance
 from tests.support.script_workers import init_process_group, on_workers
 from tests.support.state_equality import assert_same
 from tests.support.tiers import rest_soak
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
 
 import weft
 from weft.codecs.spec import parse
@@ -152,3 +154,26 @@ def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):
 
     on, off = (on_workers(script, tmp_path / x, 2, f"allreduce compress=int8 overlap={x}") for x in ("on", "off"))
     assert_same(on, off)
+
+
+def accumulated(skipping_rank):
+    """Accumulate three batches, of which the last one is skipped, and return the gradients."""
+    run, model = weft.attach(), make_model()
+    loader = DataLoader(torch.cat([batch(step) for step in range(3)]), batch_size=16)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+    for k, x in enumerate(loader):
+        if k == 2 and run.rank == skipping_rank:
+            continue
+        model(x).square().mean().backward()
+    optimizer.step()
+    return {name: p.grad.clone() for name, p in model.named_parameters()}
+
+
+@pytest.mark.multiprocess
+def test_a_skipped_batch_keeps_gradients_that_are_in_shared_memory(tmp_path):
+    model = make_model()
+    for step in range(2):
+        model(batch(step)).square().mean().backward()
+    expected = {name: p.grad for name, p in model.named_parameters()}
+    for found in on_workers(lambda: accumulated(skipping_rank=1), tmp_path):
+        assert distance(found, expected) < 1e-12

@@ -67,6 +67,22 @@ def test_fusing_the_optimizer_changes_nothing(tmp_path, pattern):
     assert distance(fused, unfused) < 1e-9
 
 
+def resumed(epochs):
+    run = weft.attach()
+    model, optimizer, loader = run.prepare(*build(fused=True))
+    for epoch in range(run.load().get("epoch", 0), epochs):
+        train(model, optimizer, loader)
+        run.save(epoch=epoch + 1)
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(("first", "second"), [("allreduce", "sharded"), ("sharded", "allreduce")])
+def test_a_checkpoint_resumes_under_another_pattern(tmp_path, first, second):
+    (expected,) = on_workers(partial(attached, Plain, fused=False), tmp_path / "plain", 1)
+    on_workers(partial(resumed, epochs=1), tmp_path, 2, first)
+    assert distance(on_workers(partial(resumed, epochs=3), tmp_path, 2, second)[0], expected) < 1e-9
+
+
 @pytest.mark.parametrize("bucket_views", [pytest.param(True, marks=pytest.mark.ci), False])
 def test_an_unmodified_script_equals_ddp(tmp_path, bucket_views):
     found, expected = both(

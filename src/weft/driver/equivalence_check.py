@@ -44,7 +44,9 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     )
     lost: MemberFailed | None = None
     try:
-        make_room(place, 2 * order.steps * sum(p.nbytes for p in facts.params if p.trainable))
+        # NumPy has no bfloat16, so such tensors are saved in float32.
+        nbytes = sum(p.nbytes * (2 if p.dtype == "bfloat16" else 1) for p in facts.params if p.trainable)
+        make_room(place, 2 * order.steps * nbytes)
         links = [dataclasses.replace(link, port=0) for link in prepared.links]
         try:
             call_all(

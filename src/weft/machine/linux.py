@@ -195,7 +195,7 @@ def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
         _call("prctl", PR_SET_PDEATHSIG, by, 0, 0, 0)
     except OSError:
         child = os.getpid()
-        if os.fork() == 0:
+        if parent and os.fork() == 0:  # a parent in another PID namespace has the PID 0, and cannot be watched
             _watch_parent(parent, child, by)
     if os.getppid() != parent:
         os._exit(1)

@@ -124,15 +124,17 @@ def tensor_norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """
     import torch
 
-    device = tensors[0].device
-    if device.type == "cpu":
-        norms = [
-            _norm(t.flatten().split(NORM_BLOCK)) if t.numel() > NORM_BLOCK else torch.linalg.vector_norm(t)
-            for t in tensors
-        ]
-    else:
-        norms = list(torch._foreach_norm(list(tensors)))
-    return torch.stack([each.to(device, torch.float64) for each in norms])
+    blocks = {k: _blocks(t) for k, t in enumerate(tensors) if t.numel() > NORM_BLOCK and t.is_cpu}
+    norms = list(torch._foreach_norm([blocks[k][0] if k in blocks else t for k, t in enumerate(tensors)]))
+    for k, parts in blocks.items():
+        norms[k] = _norm(parts)
+    return torch.stack([each.to(tensors[0].device, torch.float64) for each in norms])
+
+
+def _blocks(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Split ``tensor`` into flat blocks in memory order, which needs no copy for any dense layout."""
+    outermost_first = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    return tensor.permute(outermost_first).flatten().split(NORM_BLOCK)
 
 
 def apply_all(chain: Sequence[Transform], update: Update) -> Update:

@@ -118,9 +118,10 @@ class AllReduceTraining(Synchronous):
 
     def take_gradients_of(self, skipper: int) -> None:
         params = self.replica.params
-        given = broadcast_state(
-            self.link, skipper, {n: p.grad for n, p in params.items()} if self.link.rank == skipper else None
-        )
+        own = None
+        if self.link.rank == skipper:  # copied, because a buffer must be in shared memory on all ranks or on none
+            own = {name: None if p.grad is None else p.grad.clone() for name, p in params.items()}
+        given = broadcast_state(self.link, skipper, own)
         for name, p in params.items():
             p.grad = None if given[name] is None else given[name].to(p.device)
         self._has_unsynced_gradients = False

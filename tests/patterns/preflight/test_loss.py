@@ -311,6 +311,38 @@ def test_says_nothing_of_others(task: weft.Task) -> None:
     assert told(task) == told(task, "float64") == ""
 
 
+class WeightedWithPenalty(Weighted):
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 1e-4 * model(batch[0]).bfloat16().square().mean().float()
+
+
+class WeightedAndCompiled(Weighted):
+    def model(self):
+        model = super().model()
+        model.compile(backend="eager", fullgraph=True)
+        return model
+
+
+@pytest.mark.parametrize("task", [WeightedWithPenalty, pytest.param(WeightedAndCompiled, marks=pytest.mark.full)])
+def test_a_bfloat16_term_or_compilation_does_not_hide_a_wrong_weighting(task):
+    assert "Define num_examples" in told(task())
+
+
+def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_split():
+    class Sampling(Regression):
+        def loss(self, model, batch):
+            with torch.autocast("cpu", torch.bfloat16):
+                hidden = model[:2](batch[0])
+                output = model[2](hidden + 0.1 * torch.randn_like(hidden))
+            return F.mse_loss(output.float(), batch[1])
+
+    for seed in range(30):
+        torch.manual_seed(seed)
+        task = Sampling()
+        batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
+        assert gradient_averaging_warning(task, task.model(), batch, 100, []) == ""
+
+
 def test_a_few_examples_are_enough() -> None:
     assert "is a sum over the examples" in told(Summed(), examples=6)
     assert "Define num_examples" in told(Weighted(), examples=8)

@@ -46,6 +46,12 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
             dtypes.add("bfloat16")
         return max(map(self.base_tolerance, dtypes))
 
+    def update_tolerance(self, of_gradients: float) -> float:
+        """Return the tolerance for updates. An optimizer that mixes elements may use 16 bits itself, as Muon does."""
+        if self.facts.optimizer.is_elementwise:
+            return of_gradients
+        return max(of_gradients, self.base_tolerance("bfloat16"))
+
     def base_tolerance(self, dtype: str) -> float:
         """Return the accepted difference for a computation in ``dtype``, relative to the norm of the gradient.
 

@@ -47,6 +47,7 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     tolerance: float
+    update_tolerance: float
     by_shares: bool
     steps: list[StepComparison]
     agrees_by_shares: bool = False
@@ -61,7 +62,7 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def updates_agree(self) -> bool:
-        return self.steps[-1].update_difference <= self.tolerance
+        return self.steps[-1].update_difference <= self.update_tolerance
 
     @property
     def parameter(self) -> str:
@@ -106,11 +107,11 @@ def describe_worst_step(found: Equivalence) -> str:
 
 def failure_message(found: Equivalence, facts: Facts) -> str:
     if found.updates_agree:
-        finding = f"{describe_worst_step(found)}. {cause(found, facts)}"
+        finding = f"{found.tolerance:.2g} at {describe_worst_step(found)}. {cause(found, facts)}"
     else:
-        finding = describe_wrong_update(found.steps[-1], facts)
+        finding = f"{found.update_tolerance:.2g} at {describe_wrong_update(found.steps[-1], facts)}"
     return (
-        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {finding} Nothing was "
+        f"Not equal to a single process: the difference exceeds {finding} Nothing was "
         "trained. To train anyway, remove --check-equivalence. To allow a larger difference, set --tolerance."
     )
 
@@ -121,15 +122,20 @@ def describe_wrong_update(step: StepComparison, facts: Facts) -> str:
         f"step {step.step}: the gradients agree, but the parameters then differ by "
         f"{format_upper_bound(step.update_difference)} of their movement, most in {step.update_name}."
     )
-    if not facts.optimizer.is_elementwise and (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small):
-        return (
-            f"{finding} The difference comes from applying {facts.optimizer.name} to parameter shards, because it "
-            "needs the full parameter (for a norm, or a low-precision matrix). Use an elementwise optimizer, or "
-            "--pattern allreduce."
-        )
+    why = sharded_optimizer_cause(facts) or (
+        "The optimizer may read more than the gradients, or the task may write to parameters. If neither is the case, "
+        "this is a bug in Weft, so please report it."
+    )
+    return f"{finding} {why}"
+
+
+def sharded_optimizer_cause(facts: Facts) -> str:
+    """Return a cause and a remedy if an optimizer that mixes elements updates shards, and otherwise ""."""
+    if facts.optimizer.is_elementwise or not (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small):
+        return ""
     return (
-        f"{finding} The optimizer may read more than the gradients, or the task may write to parameters. If neither "
-        "is the case, this is a bug in Weft, so please report it."
+        f"The difference comes from applying {facts.optimizer.name} to parameter shards, because it needs the full "
+        "parameter (for a norm, or a low-precision matrix). Use an elementwise optimizer, or --pattern allreduce."
     )
 
 
@@ -165,6 +171,8 @@ def cause(found: Equivalence, facts: Facts) -> str:
             "A single process matches the workers if it computes the local batches one by one. "
             f"{about_loss.removesuffix('.')}.{rounding}"
         )
+    if len(found.steps) > 1 and sharded_optimizer_cause(facts):
+        return f"Step 1 was equal, so the gradients are correct. {sharded_optimizer_cause(facts)}{rounding}"
     shares = "even if a single process computes each local batch with that worker's random state"
     return (
         f"The difference remains {shares}. The task may use random numbers or data that the seeds of torch, numpy and "

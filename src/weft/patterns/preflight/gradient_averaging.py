@@ -16,11 +16,12 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
+from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state, without_compilation
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.precision import full_precision
+from weft.patterns.training.rng_state import random_state
 from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples
 
@@ -46,7 +47,7 @@ def gradient_averaging_warning(
     chosen = np.random.default_rng(0).permutation(np.linspace(0, examples - 1, first + second).astype(np.int64))
     parts = chosen[:first], chosen[first:], chosen
     try:
-        with preserve_model_state(model):
+        with preserve_model_state(model), without_compilation():
             results = (gradients_average(task, model, batch, parts, changed, training) for training in (True, False))
             if next((each for each in results if each is not None), True):
                 return ""
@@ -85,9 +86,12 @@ def gradients_average(
     error = float((both - joined).norm()) - TOLERANCE * float((one - other).norm())
     if error <= ROUNDING * norm:
         return True
+    before = random_state(model.parameters())
     noise = difference_of_rerun()
+    if noise > ROUNDING and random_state(model.parameters()) != before:
+        return None
     rounding = rounding_tolerance(difference_of_rerun, base_tolerance)
-    if noise > rounding:
+    if noise > rounding:  # nondeterministic kernels stay below this, but a generator of the task's own does not
         return None
     return error <= rounding * norm
 

@@ -30,7 +30,6 @@ PARTS = (3, 5, 8)  # part sizes, which differ so that a wrong weight is detected
 FEW = (1, 2, 3)  # part sizes for a very small dataset
 TOLERANCE = 0.01  # the tolerance, relative to the difference between two parts' losses
 ROUNDING_EPS = 100  # the rounding tolerance, in machine epsilons
-REDUCTION_EPS = 2  # the same for the loss's own mean, which may be less precise than the parameters
 MAX_VALUES = 10_000_000  # the most values scanned to find rare examples
 #: Limits on the search for rare examples in a dataset without targets: batch size, total examples and seconds.
 SCAN_BATCH_SIZE, MAX_EXAMPLES, TIME_LIMIT_S = 32, 1024, 0.5
@@ -58,7 +57,7 @@ def loss_weighting_warning(
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
     try:
         # Eval mode disables dropout, and makes BatchNorm use its running statistics.
-        with preserve_model_state(model), evaluating(model, gradients=True):
+        with preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
             losses = LossProbe(task, model, batch)
             shown = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)] or scan_weight_hints(
                 batch, examples
@@ -121,28 +120,21 @@ def is_weight_hint(values: torch.Tensor) -> bool:
     return values.dim() == 1 or (values.dim() > 1 and not values.is_floating_point()) or values.shape[1:].numel() == 1
 
 
-class Reductions(TorchFunctionMode):
-    """A torch function mode that observes how a loss reduces its terms.
+class ClassWeights(TorchFunctionMode):
+    """A torch function mode that sets ``used`` when it sees a class-weighted ``cross_entropy`` or ``nll_loss``.
 
-    Attributes:
-        has_class_weights: Whether it saw a class-weighted ``cross_entropy`` or ``nll_loss``. With ``reduction="mean"``,
-            torch divides such a loss by the total weight of the targets instead of the batch size.
-        reduction_eps: The machine epsilon of the least precise differentiable scalar.
+    With ``reduction="mean"``, torch divides such a loss by the total weight of the targets instead of the batch size.
     """
 
-    has_class_weights = False
-    reduction_eps = 0.0
+    used = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in (F.cross_entropy, F.nll_loss) and kwargs.get("reduction", "mean") == "mean":
             weight = kwargs.get("weight", args[2] if len(args) > 2 else None)
             by_number = not args[1].is_floating_point()  # with probability targets, torch averages over examples
-            self.has_class_weights |= weight is not None and by_number and bool((weight != weight[0]).any())
-        result = func(*args, **kwargs)
-        if isinstance(result, torch.Tensor) and result.requires_grad and result.dim() == 0:
-            self.reduction_eps = max(self.reduction_eps, torch.finfo(result.dtype).eps)
-        return result
+            self.used |= weight is not None and by_number and bool((weight != weight[0]).any())
+        return func(*args, **kwargs)
 
 
 def class_weight_warning(who: str) -> str:
@@ -162,6 +154,11 @@ def preserve_model_state(model: nn.Module) -> Iterator[None]:
         yield
 
 
+def without_compilation() -> AbstractContextManager[None]:
+    """Run compiled code eagerly. A probe's batch sizes and modes would each compile it again, up to torch's limit."""
+    return torch.compiler.set_stance("force_eager")
+
+
 def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
     buffers = buffer_slots(model, dict(model.named_buffers()))
     return discard_writes([at for each in buffers.values() for at in each])
@@ -170,19 +167,25 @@ def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
 class LossProbe:
     def __init__(self, task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> None:
         self.task, self.model, self.batch = task, model, batch
-        self.rounding = 0.0
-        self.reductions = Reductions()
+        self.largest = 0.0  # the largest absolute loss so far
+        self.fits = {torch.bfloat16, torch.float16}  # the dtypes that represent all losses so far exactly
+        self.classes = ClassWeights()
+
+    @property
+    def rounding(self) -> float:
+        """The rounding error to allow in a loss. Its mean may be less precise than the parameters."""
+        of_model = max(torch.finfo(p.dtype).eps for p in self.model.parameters() if p.is_floating_point())
+        of_mean = max((torch.finfo(dtype).eps for dtype in self.fits), default=0.0)
+        return max(ROUNDING_EPS * of_model, 2 * of_mean) * self.largest
 
     def of(self, *parts: Indices) -> tuple[float, float]:
         """Return (loss, weight) of a batch that contains all ``parts``."""
         batch = self.batch(np.concatenate(parts))
-        with self.reductions:
+        with self.classes:
             loss = float(self.task.loss(self.model, batch).detach())
-        lowest = min(
-            (p.dtype for p in self.model.parameters() if p.is_floating_point()), key=lambda t: -torch.finfo(t).eps
-        )
-        relative = max(ROUNDING_EPS * torch.finfo(lowest).eps, REDUCTION_EPS * self.reductions.reduction_eps)
-        self.rounding = max(self.rounding, relative * abs(loss))
+        if math.isfinite(loss):
+            self.largest = max(self.largest, abs(loss))
+            self.fits = {dtype for dtype in self.fits if torch.tensor(loss, dtype=dtype).item() == loss}
         return loss, count_examples(self.task, batch)
 
     def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
@@ -200,7 +203,7 @@ class LossProbe:
     def verdict(self, first: Indices, second: Indices, third: Indices) -> str:
         who = type(self.task).__name__
         (a, weight_a), (b, weight_b), (both, _) = self.of(first), self.of(second), self.of(first, second)
-        if self.reductions.has_class_weights and type(self.task).num_examples is Task.num_examples:
+        if self.classes.used and type(self.task).num_examples is Task.num_examples:
             return class_weight_warning(who)
         if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
             return ""

@@ -17,4 +17,7 @@ def in_layout_of(tensor: Tensor, param: Tensor) -> Tensor:
         return tensor
     if tensor.is_contiguous() and param.is_contiguous():  # the stride of a dimension of size 1 does not matter
         return tensor
-    return torch.empty_like(param, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
+    if hasattr(tensor, "to_local"):  # a DTensor, whose strides say nothing about its shard
+        return tensor
+    layout = torch.empty_strided(param.shape, param.stride(), device="meta")  # ``param`` may be a DTensor
+    return torch.empty_like(layout, dtype=tensor.dtype, device=tensor.device).copy_(tensor)

@@ -17,12 +17,17 @@ from torch.utils._pytree import tree_leaves
 
 aten = torch.ops.aten
 #: The kernels of these operators choose their summation order by the shapes of their inputs.
-PRODUCTS = (aten.mm, aten.addmm, aten.bmm, aten.baddbmm, aten.convolution, aten.convolution_backward)
+PRODUCTS = (
+    *(aten.mm, aten.addmm, aten.bmm, aten.baddbmm, aten.convolution, aten.convolution_backward),
+    *(aten.linear, aten.matmul, aten.conv1d, aten.conv2d, aten.conv3d),  # not decomposed in inference mode
+)
 NOISE_FACTOR = 2  # the margin on a single measurement
 MAX_WIDENING = 16  # limits the effect of a measurement, which may also reflect unseeded randomness
 
 
-def rounding_tolerance(difference_of_rerun: Callable[[], float], base: Callable[[str], float]) -> float:
+def rounding_tolerance(
+    difference_of_rerun: Callable[[], float], base: Callable[[str], float], widen: bool = True
+) -> float:
     """Return the relative gradient difference that rounding can explain.
 
     This is the base tolerance of the least precise dtype in the backward pass. It is widened if rounding the matrix
@@ -31,11 +36,12 @@ def rounding_tolerance(difference_of_rerun: Callable[[], float], base: Callable[
     Args:
         difference_of_rerun: Computes the gradient again, and returns its relative difference from the original.
         base: Returns the base tolerance for the name of a dtype.
+        widen: Whether the measured effect may raise the tolerance.
     """
     with torch.compiler.set_stance("force_eager"), RandomRounding() as rounding:
         noise = difference_of_rerun()
     lower = max(map(base, rounding.backward_dtypes), default=0.0)
-    if not math.isfinite(noise):
+    if not (widen and math.isfinite(noise)):
         return lower
     upper = MAX_WIDENING * max(map(base, rounding.product_dtypes), default=0.0)
     return max(lower, min(NOISE_FACTOR * noise, upper))
@@ -50,7 +56,7 @@ class RandomRounding(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.backward_dtypes: set[str] = set()
         self.product_dtypes: set[str] = set()
-        self._generator = torch.Generator().manual_seed(0)  # leaves the task's random numbers unchanged
+        self._generators: dict[torch.device, torch.Generator] = {}  # leave the task's random numbers unchanged
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -67,5 +73,7 @@ class RandomRounding(TorchDispatchMode):
 
     def _perturb(self, tensor: Tensor) -> None:
         unit_roundoff = torch.finfo(tensor.dtype).eps / 2
-        error = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").uniform_(-1, 1, generator=self._generator)
-        tensor.addcmul_(tensor, error.to(tensor.device), value=unit_roundoff)
+        if tensor.device not in self._generators:
+            self._generators[tensor.device] = torch.Generator(tensor.device).manual_seed(0)
+        error = torch.empty_like(tensor).uniform_(-1, 1, generator=self._generators[tensor.device])
+        tensor.addcmul_(tensor, error, value=unit_roundoff)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -15,10 +14,13 @@ from torch import Tensor
 from weft.clusters.base import ProcessHandle
 from weft.driver.planning.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.driver.planning.equivalence_result import Equivalence, StepComparison
+from weft.patterns.preflight.batch_state import preserve_attributes
 from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rounding import rounding_tolerance
 from weft.runtime.equivalence.recorded_steps import Record, load_in_full_precision, load_record
 from weft.runtime.equivalence.reference_loop import ReferenceLoop, squared_norm
+
+BLOCK = 1 << 20  # the elements that are compared at a time
 
 
 @full_precision()
@@ -46,8 +48,7 @@ def compare(seat: ProcessHandle) -> None:
         steps.append(compare_gradients(step, reference.gradients(), loss, recorded))
         if steps[-1].difference > tolerance and order.config.tolerance is None:
             rerun = reference.run_local_batches if by_shares else reference.run_global_batch
-            measured = rounding_tolerance(partial(difference_of_rerun, reference, rerun), order.base_tolerance)
-            tolerance = max(tolerance, measured)
+            tolerance = max(tolerance, measure_tolerance(order, reference, rerun))
         if not steps[-1].difference <= tolerance:
             if not by_shares:
                 loss = reference.run_local_batches()
@@ -59,20 +60,38 @@ def compare(seat: ProcessHandle) -> None:
         reference.apply(recorded.tensors())
         with contextlib.suppress(FileNotFoundError):
             steps[-1] = compare_parameters(steps[-1], reference, load_record(folder, PARAMETERS, step))
-        if not steps[-1].update_difference <= tolerance:
+        if not steps[-1].update_difference <= order.update_tolerance(tolerance):
             break
         for path in folder.glob(f"*-{step}.*"):
             path.unlink()
-    found = Equivalence(tolerance=tolerance, by_shares=by_shares, steps=steps, agrees_by_shares=agrees_by_shares)
+    found = Equivalence(
+        tolerance=tolerance,
+        update_tolerance=order.update_tolerance(tolerance),
+        by_shares=by_shares,
+        steps=steps,
+        agrees_by_shares=agrees_by_shares,
+    )
     seat.send({"found": msgspec.to_builtins(found)})
 
 
-def difference_of_rerun(reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
-    """Compute the reference's gradients again, and return their difference relative to the norm of the first ones."""
-    first = reference.gradients()
-    rerun()
-    errors = squared_errors(first, reference.gradients().items())
-    return ratio(math.sqrt(sum(errors.values())), math.sqrt(sum(map(squared_norm, first.values()))))
+def measure_tolerance(order: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
+    """Return the difference that rounding can explain in the current step, which ``rerun`` computes again."""
+    changed = reference.attributes.places()
+
+    def gradients() -> dict[str, Tensor]:
+        with preserve_attributes(changed):  # the task may count its steps
+            rerun()
+        return reference.gradients()
+
+    first = gradients()
+    norm = math.sqrt(sum(map(squared_norm, first.values())))
+
+    def difference_of_rerun() -> float:
+        errors = squared_errors(first, gradients().items())
+        return ratio(math.sqrt(sum(errors.values())), norm)
+
+    # A difference that the preflight has already explained is not attributed to rounding.
+    return rounding_tolerance(difference_of_rerun, order.base_tolerance, widen=not order.facts.about_loss)
 
 
 def squared_errors(expected: Mapping[str, Tensor], actual: Iterable[tuple[str, Tensor]]) -> dict[str, float]:
@@ -108,13 +127,19 @@ def compare_parameters(step: StepComparison, reference: ReferenceLoop, recorded:
     """Add the difference in the parameters to ``step``, relative to the total size of the updates so far."""
     errors = {}
     for name, tensor in recorded.tensors():
-        param = reference.params[name].detach().cpu()
-        expected = param.double()
+        param = reference.params[name].detach()
         # Adding a small update to a large parameter rounds it by far more than the tolerance.
-        rounding = step.step * torch.finfo(param.dtype).eps * expected.abs()
-        errors[name] = squared_norm(((tensor - expected).abs() - rounding).clamp(min=0))
+        rounding = step.step * torch.finfo(param.dtype).eps
+        blocks = zip(tensor.flatten().split(BLOCK), param.flatten().split(BLOCK), strict=True)
+        errors[name] = sum(squared_excess(actual, expected.cpu().double(), rounding) for actual, expected in blocks)
     difference = ratio(math.sqrt(sum(errors.values())), reference.path_length)
     return msgspec.structs.replace(step, update_difference=difference, update_name=name_of_largest(errors))
+
+
+def squared_excess(actual: Tensor, expected: Tensor, rounding: float) -> float:
+    """Return the squared norm of the differences beyond the relative error ``rounding``. Equal infinities agree."""
+    excess = (actual - expected).abs() - rounding * expected.abs()
+    return squared_norm(excess.clamp(min=0).masked_fill(actual == expected, 0))
 
 
 def name_of_largest(errors: Mapping[str, float]) -> str:

@@ -19,6 +19,7 @@ from weft.driver.planning.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import trainable
@@ -51,6 +52,7 @@ class ReferenceLoop:
         self.params = trainable(self.model)
         self.optimizer = task.optimizer(Parameters(self.params))
         self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
+        self.attributes = AttributeState(task, self.model)
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.step = 0
         self.path_length = 0.0  # the sum of the norms of all updates
@@ -170,14 +172,17 @@ class ReferenceLoop:
     def apply(self, gradients: Iterator[tuple[str, Tensor]]) -> None:
         """Step the optimizer and the scheduler with the values of the workers' ``gradients``, after any clipping.
 
-        The values are copied into the tensors that autograd created here, so the reference keeps its own layouts.
+        Only the values are used. The gradients get the layouts that autograd chose here.
         """
         own = self.gradients()
         self._clear_gradients()
         for name, gradient in gradients:
             param = self.params[name]
-            mine = own.pop(name) if name in own else torch.empty_like(param)
-            param.grad = gradient.to(param).sparse_mask(mine.coalesce()) if mine.is_sparse else mine.copy_(gradient)
+            mine = own.pop(name, param)
+            if mine.is_sparse:
+                param.grad = gradient.to(param).sparse_mask(mine.coalesce())
+            else:
+                param.grad = torch.empty_like(mine).copy_(gradient)
         if (largest := self.loop.clip_norm) is not None:
             found = list(self.gradients().values())
             scale = largest / (math.sqrt(sum(squared_norm(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
@@ -186,7 +191,9 @@ class ReferenceLoop:
         before = {name: p.detach().to("cpu", copy=True) for name, p in self.params.items()}
         with optimizer_step_rng(self.seed, self.step) if self.step_draws else NULL_CONTEXT:
             self.optimizer.step()
-        self.path_length += math.sqrt(sum(squared_norm(p.detach().cpu() - before[n]) for n, p in self.params.items()))
+        # An infinite element, such as a mask in a bias, does not move.
+        moves = (before[name].sub_(p.detach().cpu()).nan_to_num_(0.0) for name, p in self.params.items())
+        self.path_length += math.sqrt(sum(map(squared_norm, moves)))
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
