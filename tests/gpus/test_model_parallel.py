@@ -73,10 +73,10 @@ class WithOwnAdamW(Wide):
 @pytest.mark.parametrize(
     ("task", "pattern", "workers"),
     [
-        row("sharded", "full", Split("adamw"), Sharded(), 2),
-        row("tensor", "full", WithOwnAdamW(), Tensor(), 2),
-        row("pipeline", "full", MaskedBlocks("adamw"), Pipeline(schedule="zbv", microbatches=5), 2),
-        row("tensor x pipeline", "soak", Split("adamw"), Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4),
+        row("sharded", "ci", Split("adamw"), Sharded(), 2),
+        row("tensor", "ci", WithOwnAdamW(), Tensor(), 2),
+        row("pipeline", "ci", MaskedBlocks("adamw"), Pipeline(schedule="zbv", microbatches=5), 2),
+        row("tensor x pipeline", "ci", Split("adamw"), Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4),
         row("sharded x tensor", "soak", ByNorm(), Mesh(sharded=2, tensor=2), 4),
     ],
 )

@@ -126,25 +126,25 @@ RULES = [
 SGD, ADAMW, LARGE = Regression("plain"), Regression("adamw"), Broad()
 # fmt: off
 CASES = [
-    row("ps-sparse", Odd(), ParameterServer(servers=2), one_process, tier="full"),
+    row("ps-sparse", Odd(), ParameterServer(servers=2), one_process, tier="ci"),
     row("ps-replicas", ADAMW, ParameterServer(servers=3, replicas=2, accumulate=2), one_process),
     row("ps-large-tensors", Roomy(), ParameterServer(), one_process, workers=3),
     row("ps-batchnorm-clipped", Normed(), ParameterServer(servers=2, clip_norm=0.5), workers=4),
     row("ps-compressed", LARGE, ParameterServer(compress="bf16", compress_values="bf16")),
     row("ps-random", Augmented("adamw"), ParameterServer(), is_random=True),
-    row("localsgd-diloco", ADAMW, LocalSGD(every=3, outer=DILOCO), apart(workers=2, every=3, outer=(0.7, 0.9, True)), tier="full"),
+    row("localsgd-diloco", ADAMW, LocalSGD(every=3, outer=DILOCO), apart(workers=2, every=3, outer=(0.7, 0.9, True)), tier="ci"),
     row("localsgd-islands", Odd(), LocalSGD(every=3, island=2), apart(workers=4, every=3, island=2), workers=4),
     row("localsgd-post-local", Normed(), LocalSGD(every=2, start=2, outer=Outer.presets["slowmo"])),
     row("localsgd-unusual-state", Stateful(), LocalSGD(every=2), tier="full"),
     *(row(f"localsgd-{codec}", LARGE, LocalSGD(every=2, compress=codec)) for codec in ("sign", "topk:0.1", "powersgd:2")),
-    row("gossip-tracking", ADAMW, Gossip(graph="one-peer", rule="tracking"), peers("one-peer", 3, "tracking"), workers=3, tier="full"),
+    row("gossip-tracking", ADAMW, Gossip(graph="one-peer", rule="tracking"), peers("one-peer", 3, "tracking"), workers=3, tier="ci"),
     *(row(f"gossip-{rule}", ADAMW, Gossip(graph="ring", rule=rule), peers("ring", 4, rule), workers=4) for rule in ("atc", "dpsgd", "push-sum")),
     row("gossip-diloco-lossy", Normed(), Gossip(graph="ring", every=2, outer=DILOCO, drop=0.3), workers=3),
     row("gossip-robust", SGD, Gossip(graph="complete", combine=Combine("median")), workers=4, attack="alie", attackers=1),
     *(row(f"gossip-{codec}", LARGE, Gossip(graph="ring", compress=codec), workers=3) for codec in ("int8", "topk:0.1", "sign")),
     *(
         row(f"federated-scaffold-stack-{stack}", SGD, federated(control=True, server=ADAM, stack=stack), scaffold, tier=tier)
-        for stack, tier in (("off", "full"), ("on", "soak"))
+        for stack, tier in (("off", "ci"), ("on", "soak"))
     ),
     row("federated-feddyn", SGD, federated(dynamic=0.3), lambda task: by_the_papers(task, sample=4, dyn=0.3, uniform=True)),
     row("federated-fednova", Regression(), federated(normalise=True), lambda task: by_the_papers(task, sample=4, nova=True)),
