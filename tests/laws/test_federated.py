@@ -477,6 +477,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
         if schedule is not None:
             schedule.step()
     total = count = 0.0
+    optimizer = task.optimizer(params)  # fine-tuning uses the initial learning rate, not the schedule's final 0
     for i in range(CLIENTS):
         if personal.rule == "tune":
             own[i] = go(x, i, ROUNDS, epochs=personal.epochs)

@@ -188,6 +188,12 @@ class AllReduce(Pattern):
                 f"{option} requires dense gradients, but the gradient of {sparse[0]!r} is sparse. Create its layer "
                 "with sparse=False."
             )
+        for option in ("shared_step", "overlap"):
+            if config.attackers and getattr(self, option) == "on":
+                raise Incompatible(
+                    f"{option}=on is not supported with attack={config.attack}, because an attack needs each worker's "
+                    f"complete gradient. Leave {option} at auto."
+                )
         check_accumulate(self.accumulate, config.batch, config.workers)
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:

@@ -118,7 +118,14 @@ class ClientEvaluation:
         if self.personal is not None:
             return self.personal.load_into_model(client)
         steps = self.rule.epochs * -(-len(self.clients[client].examples) // self.training.batch)
-        self.clients[client].train(Request(self.replica.step, steps, options_of(self.training.optimizer)))
+        scheduled = Request(self.replica.step, steps, options_of(self.training.optimizer))
+        # Many schedules end at a learning rate of 0, at which fine-tuning would change nothing.
+        initial = options_of(self.training.optimizer)
+        for group in initial:
+            if "initial_lr" in group:
+                group["lr"] = group["initial_lr"]
+        self.clients[client].train(scheduled._replace(options=initial))
+        self.training.reset_optimizer(scheduled)
         return True
 
 
