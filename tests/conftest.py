@@ -16,6 +16,7 @@ from tests.support.processes import SESSION_VARIABLE, fail_on_strays
 
 import weft
 from weft.clusters import local
+from weft.driver.request import GRAIN_BYTES
 from weft.testing.hosts import why_not
 
 pytest_plugins = ["tests.support.tiers"]
@@ -62,10 +63,16 @@ def warm() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def split_small_models() -> Iterator[None]:
-    """Split the tests' tiny models like the large ones that they stand for. See also laws/test_small_models.py."""
+    """Split the tests' tiny models like the large ones that they stand for. ``default_split`` undoes this."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("weft.driver.request.GRAIN_BYTES", 0)
         yield
+
+
+@pytest.fixture
+def default_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Split models by their size, as in a user's run."""
+    monkeypatch.setattr("weft.driver.request.GRAIN_BYTES", GRAIN_BYTES)
 
 
 @pytest.fixture(autouse=True)

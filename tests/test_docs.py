@@ -173,6 +173,7 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield place
 
 
+@pytest.mark.usefixtures("default_split")
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_command(workplace: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
@@ -305,7 +306,7 @@ def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
         assert weft.run(task, workers=1, batch=8, cluster="inprocess", run_dir=tmp_path / "run", **pattern).loss >= 0
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_pattern_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In its limit it is allreduce, and it does not mind being stopped."""
     monkeypatch.syspath_prepend(tmp_path)
@@ -318,6 +319,7 @@ def test_a_pattern_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
     from averaging_options import Averaging
 
+    assert Averaging.tier == "contrib"
     monkeypatch.setitem(registry.PATTERNS, "averaging", Averaging)
     job = {"cluster": "inprocess", "workers": 2, "steps": 10, "batch": 24, "dtype": "float64"}
     found = [

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+import platform
 from pathlib import Path
 
 import pytest
 from tests.support.command_line import weft_command
+from tests.support.probed_runs import ProbedProcess, probed_run
+
+from weft.patterns.model_parallel.pipeline.schedule import schedules
+from weft.patterns.registry import PATTERNS
 
 
 def weft(*arguments: str) -> str:
@@ -28,6 +33,22 @@ def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
     assert "run folder" in other
     found = json.loads(weft("diff", str(tmp_path / "3"), str(tmp_path / "other"), "--json"))
     assert found["relative_to_norm"] > 1e-3, "a difference that is there is found"
+
+
+def test_the_labels_and_the_number_of_schedules() -> None:
+    labels = {name: pattern.tier for name, pattern in PATTERNS.items()}
+    assert labels == dict.fromkeys(PATTERNS, "beta") | {"allreduce": "stable", "localsgd": "stable"}
+    assert len(schedules.names()) == 7
+
+
+@pytest.mark.multiprocess
+@pytest.mark.ci
+def test_other_processors_use_tcp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "machine", lambda: "aarch64")
+    run = probed_run(tmp_path / "run", ProbedProcess(), workers=2, steps=2)
+    assert run.error is None
+    assert run.recorded("socket", "port")
+    assert run.recorded("memory", "is_shared") == {False}
 
 
 @pytest.mark.multiprocess

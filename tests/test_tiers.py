@@ -1,5 +1,9 @@
 """The pytest plugin that assigns tests to tiers and checks the budgets."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from tests.support.tiers import BUDGETS_S, MAX_UNRECORDED, check_budgets, rest_full, tier_of
 
@@ -27,3 +31,34 @@ def test_a_tier_over_budget_lists_its_most_expensive_cases():
 @pytest.mark.parametrize("tier", rest_full(["smoke", "full"]))
 def test_the_most_specific_mark_wins(tier, request):
     assert tier_of(request.node) == tier
+
+
+SKIPPED = """
+import pytest
+
+@pytest.mark.skipif(True, reason="no compiler")
+def test_marked(): ...
+
+def test_optional_package():
+    pytest.importorskip("a_missing_package")
+
+@pytest.mark.xfail
+def test_expected_failure():
+    assert False
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("options", "status", "summary"),
+    [([], 0, "2 skipped, 1 xfailed"), (["--fail-on-skip"], 1, "1 failed, 1 xfailed, 1 error")],
+    ids=["default", "fail-on-skip"],
+)
+def test_skipped_cases_fail_on_request(tmp_path, monkeypatch, options, status, summary):
+    (tmp_path / "test_skipped.py").write_text(SKIPPED)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == status
+    assert summary in done.stdout

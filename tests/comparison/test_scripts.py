@@ -21,7 +21,6 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.ci
 def test_the_last_line_is_a_command_that_repeats_the_recommended_run():
     options = ["-p", "localsgd:every=5", "--metric", METRIC, "--rounds", "1", "--run-dir", "all"]
     done = weft_command("compare", "train.py", *options, "--", "--lr", "0.05", "--hf-token", "abcdefgh")

@@ -66,7 +66,6 @@ class Normalized(Regression):
             Wide(),
             AllReduce(overlap="on", compress="topk:1:full"),
             {"steps": 3},
-            marks=pytest.mark.ci,
             id="gathered-buckets",
         ),
         pytest.param(

@@ -25,7 +25,12 @@ def doctor(status):
 
 
 @pytest.mark.parametrize(
-    "gpus", [pytest.param(n, marks=[pytest.mark.gpus(n), *[pytest.mark.soak] * (n != 4)]) for n in (4, 2, 1)]
+    "gpus",
+    [
+        pytest.param(4, marks=[pytest.mark.gpus(4), pytest.mark.ci]),
+        pytest.param(2, marks=[pytest.mark.gpus(2), pytest.mark.soak]),
+        pytest.param(1, marks=[pytest.mark.gpus(1), pytest.mark.soak]),
+    ],
 )
 def test_every_pattern_runs_on_the_gpus_that_it_can_use(gpus, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(gpus))))

@@ -107,7 +107,7 @@ def test_a_single_example_and_its_companion_have_the_weight_of_one(tmp_path: Pat
     assert any("--batch 6 or more" in event.values["text"] for event in events_of(tmp_path / "run", "warning"))
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_the_equivalence_check_names_batchnorm_and_does_not_crash(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match="BatchNorm normalizes each local batch"):
         train(tmp_path, Normed(), 3, batch=4, check_equivalence=True)

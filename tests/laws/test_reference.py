@@ -138,7 +138,7 @@ CASES = [
 
     row("1f1b", "smoke", MaskedBlocks, Pipeline(schedule="1f1b", microbatches=5), 2),
     *(
-        row(name, "ci" if name == "zbv" else "full", partial(MaskedBlocks, "adamw"), Pipeline(schedule=name, microbatches=5), 2)
+        row(name, "ci", partial(MaskedBlocks, "adamw"), Pipeline(schedule=name, microbatches=5), 2)
         for name in schedules.names()
         if name != "1f1b"
     ),

@@ -1,12 +1,18 @@
-"""Small models get one FSDP unit and few micro-batches. A resumed run keeps the split that it started with."""
+"""The default split, which depends on the model's size.
+
+Small models get one FSDP unit and few micro-batches. A resumed run keeps the split that it started with.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.probed_runs import Probed, Run, probed_run
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.split import STEPS, Dropped, train
 from torch import nn
@@ -16,32 +22,72 @@ from weft.driver.request import GRAIN_BYTES
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
+from weft.patterns.registry import PATTERNS
 from weft.testing import kill
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
 GRAIN = "weft.driver.request.GRAIN_BYTES"
 
 
-class EvaluatedByLayer(Regression):
+class EvaluatedByLayer(Probed):
+    """Evaluates without the model's ``forward``, which must work although the model is gathered as one unit."""
+
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         x, y = batch
-        for layer in model.children():
+        for layer in (model.start, *model.blocks, model.end):
             x = layer(x)
         return {"loss": ((x - y).square().sum(), len(y))}
 
 
-@pytest.mark.parametrize(
-    ("pattern", "note"),
-    [(weft.Sharded(), "gathered at once"), (weft.Pipeline(), "1 micro-batch of 24")],
-    ids=["sharded", "pipeline"],
-)
+#: The type of the last block's weight when the model's forward pass begins.
+GATHERED, SPLIT = "Parameter", "DTensor"
+#: For each splitting pattern: its workers, the weight's type, and the examples per forward pass, of a batch of 24.
+SMALL = {
+    "sharded": (weft.Sharded(), 2, GATHERED, 12),
+    "tensor": (weft.Tensor(), 2, SPLIT, 24),
+    "pipeline": (weft.Pipeline(), 2, GATHERED, 24),
+    "mesh": (weft.Mesh(data=2, sharded=2), 4, GATHERED, 6),
+    "mesh with a pipeline": (weft.Mesh(data=2, pipeline=2), 4, GATHERED, 12),
+}
+
+
+def train_and_compare(folder: Path, make: Callable[[], Probed], pattern: Pattern, workers: int) -> Run:
+    """Train with checkpoints and evaluations on the way, and check that the result equals one process."""
+    settings = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "eval_every": 2, "save_every": 2}
+    run = probed_run(folder / "run", make(), pattern=pattern, workers=workers, **settings)
+    assert run.error is None
+    assert distance(run.parameters, train_plainly(make(), steps=STEPS, batch=24, run_seed=3)) <= 1e-9
+    return run
+
+
+@pytest.mark.unit
+def test_every_splitting_pattern_has_a_case() -> None:
+    splitting = {name for name, pattern in PATTERNS.items() if pattern.capabilities.splits_model}
+    assert {pattern.name for pattern, *_ in SMALL.values()} == splitting
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("pattern", "workers", "weight", "examples"), SMALL.values(), ids=SMALL)
 def test_a_small_model_equals_one_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: Pattern, note: str
+    tmp_path: Path, pattern: Pattern, workers: int, weight: str, examples: int
 ) -> None:
-    monkeypatch.setattr(GRAIN, GRAIN_BYTES)
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path, EvaluatedByLayer(), pattern, 2, eval_every=2, save_every=2), truth) <= 1e-9
-    assert note in (tmp_path / "plan.json").read_text()
+    run = train_and_compare(tmp_path, EvaluatedByLayer, pattern, workers)
+    assert run.recorded("model", "last_weight") == {weight}
+    assert run.recorded("forward", "examples") == {examples}
+
+
+#: About 8 MiB of parameters in float64.
+large = partial(Probed, width=4096)
+
+
+@pytest.mark.ci
+def test_a_large_model_is_gathered_block_by_block(tmp_path: Path) -> None:
+    assert train_and_compare(tmp_path, large, weft.Sharded(), 2).recorded("model", "last_weight") == {SPLIT}
+
+
+@pytest.mark.ci
+def test_a_large_model_gets_several_microbatches(tmp_path: Path) -> None:
+    assert max(train_and_compare(tmp_path, large, weft.Pipeline(), 2).recorded("forward", "examples")) <= 12
 
 
 @pytest.mark.parametrize(
@@ -70,7 +116,6 @@ class FedBack(Regression):
         return super().loss(model, (model[0](x + model(x))[:, :6], y))
 
 
-def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GRAIN, GRAIN_BYTES)
+def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path) -> None:
     truth = train_plainly(FedBack(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), truth) <= 1e-9

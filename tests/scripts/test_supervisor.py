@@ -76,7 +76,6 @@ SAVES = "rank or torch.save((step + 1, model.state_dict()), 'saved.pt'); dist.ba
 DIES = SAVES + "(rank, step, first) == (1, 2, 0) and os.kill(os.getpid(), signal.SIGKILL)"
 
 
-@pytest.mark.ci
 def test_a_script_restarts_only_when_asked(tmp_path):
     for name in ("plain", "asked"):
         (tmp_path / name).mkdir()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -73,6 +73,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--unrecorded", action="store_true", help="run only the cases without a recorded duration")
     group.addoption("--check-budgets", action="store_true", help="check the recorded durations and run no tests")
 
+    group.addoption("--fail-on-skip", action="store_true", help="report every skipped case as a failure")
+
 
 def pytest_configure(config: pytest.Config) -> None:
     for tier in TIERS:
@@ -102,6 +104,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = {item for item in items if tier_of(item) in tiers and item.nodeid not in skip}
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if item.config.option.fail_on_skip and report.skipped and not hasattr(report, "wasxfail"):
+        _, _, reason = report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"{reason}\n--fail-on-skip requires this case to run. Provide what it needs."
+    return report
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

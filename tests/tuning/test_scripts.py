@@ -20,7 +20,6 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.ci
 def test_the_best_learning_rate_is_found_and_its_command_reproduces_the_result():
     options = ["--space", "lr=0.001,0.1,1e6", "--metric", METRIC, "--study", "study"]
     done = weft_command("tune", "train.py", *options, "--", "--steps", "60")

@@ -16,12 +16,15 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.probed_runs import Probed
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 import weft
 from weft.data.load_balancing import HALF
 from weft.events import read_events
+from weft.patterns.registry import PATTERNS
 from weft.testing import Fault, delay, slow, slow_loading, throttle
 
 pytestmark = pytest.mark.multiprocess
@@ -65,12 +68,24 @@ CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.ci
+@pytest.mark.parametrize("name", rest_full(["latency", "slow worker", "bandwidth", "slow loader"], keep=2))
 def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     task, faults, said = CASES[name]
     result = weft.run(task, workers=3, link="tcp", save_every=0, faults=faults, run_dir=tmp_path / "run")
     assert re.match(said, result.bottleneck), result.bottleneck
     assert json.loads((tmp_path / "run" / "result.json").read_text())["bottleneck"] == result.bottleneck
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_every_pattern_reports_its_times_and_its_bottleneck(tmp_path: Path, pattern: str) -> None:
+    options = {"sharded": 2} if pattern == "mesh" else {}
+    result = weft.run(Probed(), pattern, pattern_options=options, workers=2, steps=20, run_dir=tmp_path)
+    ticks = [e.values for e in read_events(tmp_path / "events.jsonl") if e.kind == "ticks" and e.role == "worker"]
+    for name in ("compute_s", "exchange_s", "wait_s"):
+        assert sum(tick[name] for tick in ticks) > 0, name
+    assert result.bottleneck
 
 
 def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> None:

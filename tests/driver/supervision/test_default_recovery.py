@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import os
 import shutil
 import signal
@@ -18,9 +20,11 @@ from tests.support.strikes import AtSteps, Slow, send
 import weft
 from weft.errors import CheckpointError, MemberFailed, RunFolderError
 from weft.finished_run.difference import final_parameters
+from weft.patterns.registry import PATTERNS
 
 pytestmark = pytest.mark.multiprocess
 JOB = {"steps": 120, "batch": 25, "dtype": "float64", "seed": 3, "workers": 2}
+SIGNALS = (signal.SIGKILL, signal.SIGSTOP)
 
 
 def assert_equals_one_process(run_dir):
@@ -28,25 +32,78 @@ def assert_equals_one_process(run_dir):
     assert distance(final_parameters(run_dir), truth) < 1e-9
 
 
-@pytest.mark.parametrize(
-    ("pattern", "number", "member"),
-    [
-        pytest.param("allreduce", signal.SIGKILL, 0, marks=pytest.mark.smoke),
-        pytest.param("localsgd", signal.SIGSTOP, 1, marks=pytest.mark.ci),
-        ("sharded", signal.SIGKILL, 1),
-        ("ps", signal.SIGKILL, 1),
-        ("ps", signal.SIGSTOP, 2),
-    ],
-)
-def test_a_run_restarts_from_memory_with_the_same_result(tmp_path, pattern, number, member):
+#: Settings that keep a run short, or that a pattern needs. A measured schedule could differ from the twin's.
+SETTINGS = {
+    "pipeline": {"pattern_options": {"schedule": "1f1b", "microbatches": 2}},
+    "mesh": {"pattern_options": {"data": 2, "pipeline": 2, "schedule": "1f1b", "microbatches": 1}, "workers": 4},
+    "federated": {"pattern_options": {"rounds": 120, "sample": 2, "local_steps": 1, "stack": "off"}, "steps": None},
+    "gossip": {"workers": 3},
+}
+STRIKES = [
+    pytest.param("allreduce", signal.SIGKILL, 0, marks=pytest.mark.smoke),
+    ("allreduce", signal.SIGSTOP, 1),
+    ("localsgd", signal.SIGKILL, 0),
+    ("localsgd", signal.SIGSTOP, 1),
+    ("sharded", signal.SIGKILL, 1),
+    ("sharded", signal.SIGSTOP, 0),
+    ("tensor", signal.SIGKILL, 0),
+    ("tensor", signal.SIGSTOP, 1),
+    ("pipeline", signal.SIGKILL, 1),
+    ("pipeline", signal.SIGSTOP, 0),
+    ("mesh", signal.SIGKILL, 3),
+    ("mesh", signal.SIGSTOP, 0),
+    ("ps", signal.SIGKILL, 1),
+    ("ps", signal.SIGSTOP, 0),
+    ("ps", signal.SIGSTOP, 2),  # the server
+    ("federated", signal.SIGKILL, 0),
+    ("federated", signal.SIGSTOP, 1),
+]
+
+
+@pytest.mark.unit
+def test_every_pattern_is_killed_and_frozen():
+    covered = {getattr(case, "values", case)[:2] for case in STRIKES}
+    assert covered == set(itertools.product(PATTERNS.keys() - {"gossip"}, SIGNALS))
+
+
+def settings_of(pattern):
+    return JOB | {"pattern": pattern} | SETTINGS.get(pattern, {})
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """Return a function that trains each pattern once without a fault, and returns the result."""
+
+    @functools.cache
+    def train(pattern):
+        return weft.run(Regression(), **settings_of(pattern), run_dir=tmp_path_factory.mktemp(pattern))
+
+    return train
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("pattern", "number", "member"), STRIKES)
+def test_a_run_restarts_from_memory_with_the_same_result(tmp_path, undisturbed, pattern, number, member):
     watch = AtSteps({70: send(number, member)})
-    weft.run(Regression(), pattern=pattern, **JOB, run_dir=tmp_path / "twin")
-    weft.run(Slow(), pattern=pattern, **JOB, run_dir=tmp_path / "run", observer=watch)
-    assert_same(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "twin"))
+    weft.run(Slow(), **settings_of(pattern), run_dir=tmp_path, observer=watch)
+    assert_same(final_parameters(tmp_path), final_parameters(undisturbed(pattern).run_dir))
     (restart,) = watch.values("restarted")
     assert restart["from_step"] > 0
     assert ("frozen" in restart["reason"]) == (number == signal.SIGSTOP)
     assert len(watch.values("recovered")) == 1
+    if pattern != "ps":  # its servers save to disk when they lose a worker
+        assert all(each.get("background") for each in watch.values("saved")[:-1])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("number", SIGNALS)
+def test_gossip_continues_without_a_restart(tmp_path, undisturbed, number):
+    watch = AtSteps({40: send(number, 1)})
+    result = weft.run(Slow(), **settings_of("gossip"), run_dir=tmp_path, observer=watch)
+    assert [each["member"] for each in watch.values("left")] == [1]
+    assert not watch.values("restarted")
+    assert result.steps == JOB["steps"]
+    assert result.loss < 2 * undisturbed("gossip").loss
 
 
 def test_restarts_0_ends_the_run_but_keeps_the_newest_snapshot(tmp_path):

@@ -55,6 +55,7 @@ def train(folder, kind, launcher, name):
     (folder / "train.py").write_text(text)
     command = [*launcher, "--nproc-per-node", "2", "train.py", *arguments.split(), "--accumulate", "2", "--out", name]
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
+    env["HF_HUB_DISABLE_TELEMETRY"] = "1"
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
     assert "weft: warning" not in done.stderr
@@ -68,6 +69,7 @@ def kind(request):
     return request.param
 
 
+@pytest.mark.ci
 def test_the_result_is_that_of_torchrun(tmp_path, kind):
     expected = train(tmp_path, kind, TORCHRUN, "expected")
     found = train(tmp_path, kind, [*LAUNCH, "--run-dir", "run"], "found")
