@@ -25,6 +25,7 @@ from weft.comm.collectives import RingLink, as_bytes
 from weft.comm.endpoint import Endpoint, Lost, Place, Receiving, allocate
 from weft.comm.framing import Head, Meta, decode_meta
 from weft.comm.link import DEADLINE_S, Posted
+from weft.cost import AUTO
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 
 if TYPE_CHECKING:
@@ -50,9 +51,13 @@ class GroupLink(RingLink):
     Its calls raise PeerLost when a peer is lost or any process requests a new group.
     """
 
-    def __init__(self, endpoint: Endpoint, group: PeerGroup, deadline_s: float = DEADLINE_S) -> None:
+    def __init__(
+        self, endpoint: Endpoint, group: PeerGroup, deadline_s: float = DEADLINE_S, collective: str = AUTO
+    ) -> None:
         rank = group.members.index(endpoint.member)
-        super().__init__(endpoint, rank, len(group.members), deadline_s=deadline_s, members=group.members)
+        super().__init__(
+            endpoint, rank, len(group.members), deadline_s=deadline_s, collective=collective, members=group.members
+        )
         self.group = group
         self._seq = group.number << PLACE_BITS
         self._posted_seq = self._seq | POSTED

@@ -156,7 +156,8 @@ def work(seat: ProcessHandle) -> None:
         links = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
         faults = [Fault.from_dict(f) for f in config.faults]
         if endpoint is not None and pattern.capabilities.has_peer_collectives and not is_late:
-            links[WORLD] = GroupLink(endpoint, PeerGroup(0, tuple(range(config.workers))), config.deadline_s)
+            first_group = PeerGroup(0, tuple(range(config.workers)))
+            links[WORLD] = GroupLink(endpoint, first_group, config.deadline_s, config.collective)
         for name, link in links.items():
             link.traffic.on_call = recorder(name, seat.note, step=lambda: reporter.step + 1)
         if config.trace and not is_late:
@@ -173,7 +174,7 @@ def work(seat: ProcessHandle) -> None:
 
         def form(group: PeerGroup) -> Link:
             assert endpoint is not None
-            formed: Link = GroupLink(endpoint, group, config.deadline_s)
+            formed: Link = GroupLink(endpoint, group, config.deadline_s, config.collective)
             formed.traffic.on_call = recorder(WORLD, seat.note, step=lambda: reporter.step + 1)
             if spans is not None:
                 formed = TracedLink(formed, spans)
