@@ -48,7 +48,6 @@ def test_other_processors_use_tcp(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     run = probed_run(tmp_path / "run", ProbedProcess(), workers=2, steps=2)
     assert run.error is None
     assert run.recorded("socket", "port")
-    assert run.recorded("memory", "is_shared") == {False}
 
 
 @pytest.mark.multiprocess

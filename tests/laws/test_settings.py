@@ -1,311 +1,646 @@
-"""Every accepted setting changes the plan or the result, or is refused. A setting that is swallowed trains another model."""
+"""No ignored settings: every run setting and pattern option takes effect, or is rejected before any worker starts.
+
+A case trains with and without its setting, and names the effect that it expects. Effects are read from the parameters,
+the traffic, the run's files and what the model records in the workers. The plan and the config are never evidence.
+The full tier checks that a repeated run without the setting does not show the effect, so that each case can fail.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import json
+import socket
+import typing
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 import torch
-from tests.support.reference import Regression
+from tests.clusters import test_hosts_faults, test_torchrun
+from tests.report import test_exporters
+from tests.support.joining import events_of
+from tests.support.parameter_server import Constant
+from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run
+from tests.support.reference import Regression, distance
+from tests.support.sequences import Sequences
+from tests.support.split import ShortSequences
 
 import weft
-from weft.config import Config, RunFolder
-from weft.driver import explain, make_config
-from weft.driver.request import open_cluster
-from weft.errors import WeftError
-from weft.events import read_events
-from weft.finished_run.difference import final_parameters
+from weft.comm.tls import make_key
+from weft.config import Config
+from weft.errors import ConfigError, MemberFailed
+from weft.events import Event
+from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
-from weft.plan import Plan
 from weft.report.exporters import Silent
-from weft.testing import kill
+from weft.settings.options import parse_assignments
+from weft.testing import delay, raise_error, slow
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
-BASE: dict[str, Any] = {"workers": 2, "cluster": "inprocess", "steps": 6, "batch": 24, "save_every": 0}
-
-#: For each field of Config: a value that differs from BASE and the default.
-CHANGES: dict[str, Any] = {
-    "workers": 3,
-    "steps": 7,
-    "epochs": 0.5,
-    "batch": 30,
-    "seed": 1,
-    "dtype": "float64",
-    "device": "cuda",
-    "partition": "contiguous",
-    "balance": "auto",
-    "link": "inproc",
-    "port": 4711,
-    "collective": "ring",
-    "threads": 2,
-    "deadline_s": 7.0,
-    "save_every": 2,
-    "eval_every": 2,
-    "keep": 1,
-    "checkpoint_copy": "/dev/null/copy",
-    "hosts": "localhost",
-    "keep_best": "loss",
-    "stop_early": "loss:patience=1",
-    "track": "tensorboard",
-    "restarts": 1,
-    "min_workers": 2,
-    "max_workers": 4,
-    "join_at": "127.0.0.1",
-    "key": "swarm.key",
-    "attack": "nan",
-    "attackers": 1,
-    "trace": True,
-    "tensorboard": True,
-    "metrics_port": 0,
-    "insecure": True,
-    "check_equivalence": 2,
-    "tolerance": 0.1,
-    "cluster": "local",
-    "faults": [kill(rank=1, step=3)],
+BASE: dict[str, Any] = {"workers": 2, "steps": 6, "batch": 24}
+#: The options that each pattern gets in all of its cases. A measured pipeline schedule could differ between runs.
+BASE_OPTIONS = {
+    "localsgd": "every=3",
+    "pipeline": "schedule=1f1b",
+    "federated": "clients=6 stack=off",
 }
-#: Fields that are an argument by another name.
+PROCESSES: dict[str, Any] = {"cluster": "local"}
+#: Fields of ``Config`` that users do not set, or that have their own table.
 NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "grain_bytes"}
 
-SPLIT = {"accumulate": 2, "clip_norm": 0.01, "autocast": "bf16"}
-PIPELINED = {"schedule": "gpipe", "microbatches": 3, "stages_per_worker": 2, "chunks": 2, "trial": "always"}
+# -- effects
 
-PATTERN_CHANGES = {
-    "allreduce": {
-        "accumulate": 2,
-        "clip_norm": 0.01,
-        "autocast": "bf16",
-        "compress": "int8",
-        "combine": "median",
-        "shared_step": "on",
-        "overlap": "on",
-    },
-    "localsgd": {
-        "every": 2,
-        "outer": "diloco",
-        "start": 3,
-        "island": 2,
-        "compress": "int8",
-        "within": {"clip_norm": "0.01"},
-    },
-    "sharded": {"replicas": 2, "reshard": "false", "compress": "int8", **SPLIT},
-    "tensor": {"degree": 3, "sequence": "true", **SPLIT},
-    "pipeline": {"stages": 3, **PIPELINED, **SPLIT, "accumulate": 2},
-    "mesh": {
-        "data": 2,
-        "sharded": 4,
-        "tensor": 2,
-        "pipeline": 2,
-        "sequence": "true",
-        "reshard": "false",
-        "compress": "int8",
-        **PIPELINED,
-        **SPLIT,
-    },
-}
-PATTERN_CHANGES["ps"] = {
-    "servers": 2,
-    "staleness": 1,
-    "start": 1,
-    "num_shares": 3,
-    "ahead": 1.0,
-    "patience": 1.0,
-    "backup_workers": 1,
-    "correction": "rate",
-    "dc_lambda": 0.1,
-    "clip_norm": 0.01,
-    "accumulate": 2,
-    "autocast": "bf16",
-    "replicas": 2,
-    "detect_s": 5.0,
-    "compress": "int8",
-    "compress_values": "bf16",
-}
-PATTERN_CHANGES["federated"] = {
-    "clients": 7,
-    "sample": 3,
-    "rounds": 5,
-    "local_epochs": 2,
-    "local_steps": 3,
-    "weights": "uniform",
-    "prox": 0.1,
-    "control": "true",
-    "dynamic": 0.1,
-    "normalise": "true",
-    "stack": "on",
-    "server": "adam",
-    "combine": "median",
-    "compress": "int8",
-    "compress_values": "bf16",
-    "buffer": 2,
-    "stragglers": 0.5,
-    "partial": "true",
-    "devices": "phones",
-    "personal": "tune",
-    "privacy": "client",
-    "secure": "true",
-}
-PATTERN_CHANGES["gossip"] = {
-    "combine": "median",
-    "graph": "complete",
-    "rule": "dpsgd",
-    "every": 2,
-    "outer": "diloco",
-    "compress": "int8",
-    "pull": 0.5,
-    "drop": 0.5,
-    "delay": 0.1,
-    "accumulate": 2,
-    "clip_norm": 0.01,
-    "autocast": "bf16",
-}
-#: What a pattern needs so that it can run for BASE's few steps.
-PATTERN_BASE: dict[str, dict[str, Any]] = {
-    "allreduce": {},
-    "localsgd": {"every": 4},
-    "sharded": {},
-    "tensor": {},
-    "pipeline": {"schedule": "1f1b"},
-    "mesh": {"sharded": 2},
-    "ps": {},
-    "federated": {"clients": 6},
-    "gossip": {},
-}
+#: Takes the run without the setting and the run with it.
+Effect = Callable[[Run, Run], bool]
+Measure = Callable[[Run], Any]
 
 
-class Plans:
-    def __init__(self) -> None:
-        self.plan: Any = None
-
-    def on_plan(self, plan: Any) -> None:
-        self.plan = plan
-
-    def on_event(self, event: Any) -> None: ...
-    def on_output(self, member: int, text: str) -> None: ...
-    def on_idle(self) -> None: ...
+def changes(measure: Measure) -> Effect:
+    return lambda before, after: measure(after) != measure(before)
 
 
-def outcome(run_dir: Path, **settings: Any) -> Any:
-    """What a user could see of a run: its plan, parameters, events by kind, checkpoints; or the refusal."""
-    plans = Plans()
-    settings = {**BASE, **settings}
-    if settings.get("epochs"):
-        settings["steps"] = None
-    try:
-        weft.run(Regression(), observer=plans, run_dir=run_dir, **settings)
-    except WeftError as error:
-        return type(error), str(error)
-    plan = steady(plans.plan)
-    parameters = {n: t.tolist() for n, t in final_parameters(run_dir).items()}
-    kinds = [
-        (e.kind, e.member, e.step) for e in read_events(RunFolder(run_dir).events) if e.kind not in ("ticks", "usage")
+def becomes(measure: Measure, value: Any = True) -> Effect:
+    return lambda before, after: measure(before) != value and measure(after) == value
+
+
+def grows(measure: Measure, factor: float = 1.2) -> Effect:
+    return lambda before, after: measure(after) > factor * measure(before)
+
+
+def shrinks(measure: Measure, factor: float = 1.2) -> Effect:
+    return lambda before, after: factor * measure(after) < measure(before)
+
+
+def both(first: Effect, second: Effect) -> Effect:
+    return lambda before, after: first(before, after) and second(before, after)
+
+
+def new_parameters(before: Run, after: Run) -> bool:
+    """Return True if the parameters differ by more than another order of summation would explain."""
+    return distance(after.parameters, before.parameters) > 1e-6
+
+
+def total(key: str) -> Measure:
+    return lambda run: sum(tick[key] for tick in run.values("ticks"))
+
+
+def steps_of(kind: str) -> Measure:
+    return lambda run: sorted({event.step for event in run.events if event.kind == kind})
+
+
+def has_event(kind: str) -> Measure:
+    return lambda run: bool(run.values(kind))
+
+
+def has_files(glob: str) -> Measure:
+    return lambda run: any(run.folder.glob(glob))
+
+
+def in_forward(key: str) -> Measure:
+    return lambda run: run.recorded("forward", key)
+
+
+def in_rounds(key: str) -> Measure:
+    return lambda run: run.values("rounds")[-1][key]
+
+
+def steps(run: Run) -> int:
+    return run.result.steps
+
+
+def has_failed(run: Run) -> bool:
+    return isinstance(run.error, MemberFailed)
+
+
+def norm(run: Run) -> float:
+    return float(torch.cat([tensor.flatten() for tensor in run.parameters.values()]).norm())
+
+
+def dtypes(run: Run) -> set[torch.dtype]:
+    return {tensor.dtype for tensor in run.parameters.values()}
+
+
+def checkpoints(run: Run) -> int:
+    return len(list((run.run_dir / "checkpoints").iterdir()))
+
+
+def largest_forward(run: Run) -> int:
+    return max(run.recorded("forward", "examples"))
+
+
+def model_calls(run: Run) -> int:
+    return sum(each["kind"] == "model" for each in run.records)
+
+
+def processes(run: Run) -> int:
+    return len(run.recorded("forward", "pid"))
+
+
+def processes_before_training(run: Run) -> int:
+    return len({each["pid"] for each in run.before_plan})
+
+
+def first_block_order(run: Run) -> str:
+    """Return the first block's forward and backward passes in order, as in "ffbb"."""
+    return "".join(each["kind"][0] for each in run.records if each.get("block") == 0)
+
+
+def layout(run: Run) -> tuple[int, bool, int]:
+    """Return the local batch size, whether the model's weights are split, and the number of processes per block."""
+    first_block = {each["pid"] for each in run.records if each.get("block") == 0}
+    return largest_forward(run), run.recorded("model", "last_weight") == {"DTensor"}, len(first_block)
+
+
+def servers(run: Run) -> int:
+    return len({event.member for event in run.events if event.kind == "ticks" and event.role == "server"})
+
+
+def has_lost_a_server(run: Run) -> bool:
+    return any(view["gone"] for view in run.values("view"))
+
+
+def has_stale_gradients(run: Run) -> bool:
+    return any(int(age) > 0 for tick in run.values("ticks") for age in tick.get("staleness", ()))
+
+
+def has_background_all_reduce(run: Run) -> bool:
+    spans = json.loads((run.run_dir / "trace.json").read_text())["traceEvents"]
+    return len({span["tid"] for span in spans if span["name"] == "all_reduce"}) > 1
+
+
+def shared_memory(run: Run) -> int:
+    return max(run.recorded("shared memory", "nbytes"))
+
+
+def personal_metrics(run: Run) -> Any:
+    return run.values("clients")[-1].get("personal")
+
+
+bytes_sent = total("bytes_sent")
+messages = total("messages")
+#: The codec must shrink what is sent, and the update must be made from the decoded values.
+compresses = both(shrinks(bytes_sent), new_parameters)
+in_bfloat16 = both(becomes(in_forward("dtype"), {"torch.bfloat16"}), new_parameters)
+
+# -- cases
+
+
+@dataclasses.dataclass(frozen=True)
+class Case:
+    """A setting and its expected effect.
+
+    Attributes:
+        change: Pattern options as on the command line, or run settings as a dict. The first one is under test.
+        given: Pattern options of both runs.
+        settings: Run settings of both runs.
+    """
+
+    pattern: str
+    change: str | dict[str, Any]
+    effect: Effect
+    given: str
+    task: Callable[[], weft.Task]
+    settings: dict[str, Any]
+
+    @property
+    def name(self) -> str:
+        return self.change.partition("=")[0] if isinstance(self.change, str) else next(iter(self.change))
+
+    def arguments(self, folder: Path | None = None) -> dict[str, Any]:
+        """Return the arguments of ``weft.run``. With ``folder``, they include the change, which may write there."""
+        options = parse_assignments(merged(BASE_OPTIONS.get(self.pattern, ""), self.given), "pattern")
+        settings = self.settings
+        if folder and isinstance(self.change, str):
+            texts = merged(BASE_OPTIONS.get(self.pattern, ""), self.given, self.change.format(folder=folder))
+            options = parse_assignments(texts, "pattern")
+        elif folder:
+            settings = settings | {name: resolve(value, folder) for name, value in self.change.items()}
+        return settings | {"pattern": self.pattern, "pattern_options": options}
+
+
+def merged(*options: str) -> list[str]:
+    """Split command-line options. A later one replaces an earlier one of the same name."""
+    return list({text.partition("=")[0]: text for text in " ".join(options).split()}.values())
+
+
+def resolve(value: Any, folder: Path) -> Any:
+    return value(folder) if callable(value) else value
+
+
+def case(
+    pattern: str,
+    change: str | dict[str, Any],
+    effect: Effect,
+    given: str = "",
+    task: Callable[[], weft.Task] = Probed,
+    **settings: Any,
+) -> Case:
+    cluster = "local" if PATTERNS[pattern].capabilities.splits_model else "inprocess"
+    return Case(pattern, change, effect, given, task, BASE | {"cluster": cluster} | settings)
+
+
+def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case]:
+    """Yield the cases of the options that shape one worker's step."""
+    yield case(pattern, f"{prefix}clip_norm=0.01", new_parameters, given)
+    yield case(pattern, f"{prefix}autocast=bf16", in_bfloat16, given)
+    if pattern != "pipeline":
+        yield case(pattern, f"{prefix}accumulate=2", shrinks(largest_forward), given)
+
+
+def combine_cases(pattern: str, given: str = "") -> Iterator[Case]:
+    row = partial(case, pattern, effect=new_parameters, task=Regression, workers=2 if pattern == "federated" else 6)
+    yield row("combine=median", given=given)
+    yield row("combine.rule=geometric", given=f"{given} combine=median")
+    yield row("combine.f=2", given=f"{given} combine=trimmed combine.f=1")
+    yield row("combine.nearest=true", given=f"{given} combine=trimmed combine.f=1")
+    yield row("combine.chosen=3", given=f"{given} combine=krum combine.f=1")
+    yield row("combine.radius=0.1", given=f"{given} combine=clip")
+
+
+def outer_cases(pattern: str, given: str = "") -> Iterator[Case]:
+    yield case(pattern, "outer=diloco", new_parameters, given)
+    for change in ("outer.lr=0.3", "outer.momentum=0.2", "outer.nesterov=false"):
+        yield case(pattern, change, new_parameters, f"{given} outer=diloco")
+
+
+def pipeline_cases(pattern: str, given: str = "") -> Iterator[Case]:
+    given += " schedule=1f1b microbatches=4"
+    yield case(pattern, "schedule=gpipe", becomes(first_block_order, "ffffbbbb" * BASE["steps"]), given)
+    yield case(pattern, "microbatches=2", becomes(largest_forward, 12), given)
+    yield case(
+        pattern, "stages_per_worker=3", grows(messages), f"{given} schedule=looped-bfs stages_per_worker=2", Sequences
+    )
+    yield case(pattern, "chunks=3", grows(messages), f"{given} schedule=gpipe", task=Sequences)
+    yield case(pattern, "trial=always", grows(processes_before_training), given)
+
+
+def federated(change: str, effect: Effect, given: str = "", task: Any = Regression, **settings: Any) -> Case:
+    """Return a case with several rounds, because some options act only from the second round on."""
+    return case("federated", change, effect, f"rounds=4 {given}", task, steps=None, **settings)
+
+
+#: One worker holds its local batch for so long that the others run ahead, if they may.
+SLOW_WORKER: dict[str, Any] = PROCESSES | {"workers": 3, "faults": [delay(rank=1, seconds=0.1)]}
+STALE = "staleness=2 correction=none"
+SILOS = "devices=silos sample=3"
+PRIVATE = "privacy=client privacy.epsilon=1 privacy.delta=0.01"
+#: The gradients of this task do not depend on the parameters, so only a correction lets staleness change the result.
+stale_case = partial(case, "ps", task=Constant, **SLOW_WORKER)
+#: Noise dominates these models, and it differs in every run.
+private = partial(case, "federated", task=partial(Probed, width=32), steps=1)
+wide = partial(Probed, width=4096)
+plain_sgd = partial(Regression, "plain")
+gossip = partial(case, "gossip", workers=4)
+
+# fmt: off
+OPTION_CASES = [
+    *step_cases("allreduce"),
+    *combine_cases("allreduce"),
+    case("allreduce", "compress=topk:0.1", compresses),
+    case("allreduce", "shared_step=on", becomes(lambda run: run.recorded("weights", "is_shared"), {True}), "shared_step=off", ProbedWeights, **PROCESSES),
+    case("allreduce", "overlap=on", becomes(has_background_all_reduce), "overlap=off", wide, link="tcp", trace=True, steps=2, **PROCESSES),
+
+    *outer_cases("localsgd"),
+    *step_cases("localsgd", prefix="within."),
+    case("localsgd", "every=1", both(grows(bytes_sent), new_parameters)),
+    case("localsgd", "start=3", both(grows(bytes_sent), new_parameters)),
+    case("localsgd", "island=2", both(grows(bytes_sent), new_parameters), workers=4),
+    case("localsgd", "compress=topk:0.1", compresses),
+
+    *step_cases("sharded"),
+    case("sharded", "replicas=2", shrinks(bytes_sent)),
+    case("sharded", "reshard=false", shrinks(bytes_sent)),
+    case("sharded", "compress=topk:0.1", compresses, "replicas=2"),
+
+    *step_cases("tensor"),
+    case("tensor", "sequence=true", grows(messages), task=ShortSequences),
+
+    *step_cases("pipeline"),
+    *pipeline_cases("pipeline"),
+
+    *step_cases("mesh", "sharded=2"),
+    *pipeline_cases("mesh", "pipeline=2"),
+    case("mesh", "data=2 sharded=1", becomes(layout, (12, False, 2)), "sharded=2"),
+    case("mesh", "tensor=2 data=1", becomes(layout, (24, True, 2)), "data=2"),
+    case("mesh", "pipeline=2 data=1 microbatches=1", becomes(layout, (24, False, 1)), "data=2"),
+    case("mesh", "sharded=2 data=1", becomes(layout, (12, True, 2)), "data=2"),
+    case("mesh", "reshard=false", shrinks(bytes_sent), "sharded=2"),
+    case("mesh", "sequence=true", grows(messages), "tensor=2", ShortSequences),
+    case("mesh", "compress=topk:0.1", compresses, "data=2"),
+
+    *step_cases("ps"),
+    case("ps", "servers=2", becomes(servers, 2)),
+    case("ps", "replicas=2", grows(bytes_sent), "servers=2"),
+    case("ps", "detect_s=0.2", becomes(has_lost_a_server), "servers=2 replicas=2 detect_s=60", Regression, faults=[delay(rank=2, seconds=1.0, step=3)], **PROCESSES),
+    case("ps", "num_shares=4", becomes(largest_forward, 6)),
+    case("ps", "backup_workers=1", new_parameters),
+    case("ps", "ahead=1", new_parameters, STALE, Regression, workers=1),
+    case("ps", "compress=topk:0.1", compresses),
+    case("ps", "compress_values=bf16", compresses),
+    stale_case("staleness=2", becomes(has_stale_gradients), "correction=none"),
+    stale_case("start=6", becomes(has_stale_gradients, False), STALE),
+    stale_case("patience=1e6", becomes(has_stale_gradients, False), STALE),
+    stale_case("correction=rate", new_parameters, STALE),
+    stale_case("dc_lambda=100", new_parameters, f"{STALE} correction=dc dc_lambda=1e-20"),
+
+    *combine_cases("federated"),
+    federated("clients=7", becomes(lambda run: len(run.values("clients")[-1]["clients"]), 7)),
+    federated("sample=3", both(shrinks(in_rounds("reported")), new_parameters)),
+    federated("rounds=3", becomes(steps, 3)),
+    federated("local_epochs=2", new_parameters),
+    federated("local_steps=3", new_parameters),
+    federated("weights=uniform", new_parameters, partition="power-law"),
+    federated("prox=0.5", new_parameters),
+    federated("control=true", new_parameters, task=plain_sgd),
+    federated("dynamic=0.1", new_parameters, "weights=uniform", task=plain_sgd),
+    federated("normalise=true", new_parameters, partition="power-law"),
+    federated("buffer=2", new_parameters, SILOS),
+    federated("stragglers=0.5", both(shrinks(in_rounds("reported")), new_parameters)),
+    federated("partial=true", both(grows(in_rounds("reported")), new_parameters), "stragglers=0.5"),
+    case("federated", "stack=on", shrinks(model_calls)),
+    federated("compress=topk:0.1", both(shrinks(in_rounds("sent")), new_parameters), task=Probed),
+    case("federated", "compress_values=bf16", both(shrinks(in_rounds("received")), new_parameters)),
+    federated("server=adam", new_parameters),
+    *(federated(f"server.{change}", new_parameters, "server=adam") for change in ("rule=adagrad", "lr=0.1", "momentum=0.1", "beta2=0.5", "tau=0.1")),
+    federated("personal=head", new_parameters),
+    federated("personal.rule=head", new_parameters, "personal=tune"),
+    federated("personal.epochs=3", changes(personal_metrics), "personal=tune"),
+    federated("personal.pull=2", changes(personal_metrics), "personal=ditto"),
+    federated("devices=phones", new_parameters, "clients=30 sample=2"),
+    federated("devices.example_s=1", grows(in_rounds("hours")), SILOS),
+    federated("devices.mbit=0.001", grows(in_rounds("hours")), SILOS),
+    federated("devices.spread=2", changes(in_rounds("hours")), SILOS),
+    federated("devices.available=0.6", new_parameters, SILOS),
+    federated("devices.leaves=0.5", new_parameters, SILOS),
+    federated("devices.over=2", new_parameters, SILOS),
+    federated("devices.deadline_s=36", new_parameters, f"{SILOS} devices.example_s=1"),
+    federated("devices.trace={folder}/availability.csv", new_parameters, SILOS),
+    private("privacy=client", grows(norm)),
+    private("privacy.level=client", grows(norm)),
+    private("privacy.epsilon=0.2", grows(norm), PRIVATE),
+    private("privacy.delta=1e-9", grows(norm), PRIVATE),
+    private("privacy.clip=5", grows(norm), PRIVATE),
+    federated("secure=true", grows(in_rounds("sent"))),
+    federated("secure.enabled=true", grows(in_rounds("sent"))),
+    federated("secure.range=1e6", new_parameters, "secure=true"),
+    federated("secure.threshold=6", new_parameters, "secure=true devices=silos devices.leaves=0.2"),
+
+    *step_cases("gossip"),
+    *combine_cases("gossip", "graph=complete"),
+    *outer_cases("gossip", "every=2"),
+    gossip("graph=complete", both(grows(bytes_sent), new_parameters)),
+    gossip("rule=dpsgd", new_parameters),
+    gossip("every=3", both(shrinks(bytes_sent), new_parameters)),
+    gossip("compress=topk:0.1", compresses, "graph=ring"),
+    gossip("pull=0.1", new_parameters, "graph=ring compress=topk:0.1"),
+    gossip("drop=0.5", new_parameters),
+    gossip("delay=1e6", grows(lambda run: run.result.metrics["simulated_s"], 100), "delay=100"),
+]
+
+FAILS_ONCE = [raise_error(rank=1, step=3)]
+
+
+def free_port(folder: Path) -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+    (folder / "port").write_text(str(port))
+    return port
+
+
+def uses_the_port(run: Run) -> bool:
+    path = run.folder.parent / "port"
+    return path.exists() and int(path.read_text()) in run.recorded("socket", "port")
+
+
+def training_cases(pattern: str, given: str = "") -> list[Case]:
+    """Return the cases of the run settings that each pattern has to implement or reject."""
+    scale = 2 if pattern == "federated" else 1  # a round of two clients uses the examples of two steps
+    row = partial(case, pattern, given=given, steps=6 * scale)
+    return [
+        row({"steps": 7 * scale}, becomes(steps, 7)),
+        row({"epochs": 2}, grows(steps), steps=None, epochs=1),
+        row({"batch": 12}, new_parameters),
+        row({"seed": 1}, new_parameters),
+        row({"dtype": "float64"}, becomes(dtypes, {torch.float64})),
+        row({"partition": "contiguous"}, new_parameters),
+        row({"save_every": 3}, becomes(steps_of("saved"), [3, 6])),
+        row({"eval_every": 3}, becomes(steps_of("eval"), [3, 6])),
+        row({"keep": 1}, becomes(checkpoints, 1), save_every=3),
+        row({"keep_best": "loss:max"}, becomes(checkpoints, 2), eval_every=3, save_every=3, keep=1),
+        row({"stop_early": "loss:patience=1:min_delta=100"}, becomes(steps, 6), eval_every=3, steps=12 * scale),
+        row({"attack": "sign_flip", "attackers": 1}, new_parameters),
+        row({"trace": True}, becomes(has_files("run/trace.json"))),
+        row({"check_equivalence": 2}, becomes(has_event("equivalence"))),
+        row({"link": "tcp"}, shrinks(shared_memory), task=ProbedProcess, link="shm", **PROCESSES),
+        row({"threads": 2}, becomes(in_forward("threads"), {2}), **PROCESSES),
+        row({"collective": "ring"}, changes(messages), collective="tree", link="tcp", **PROCESSES),
     ]
-    files = sorted(p.name for p in run_dir.iterdir())
-    return plan, parameters, sorted(kinds), files, len(list((run_dir / "checkpoints").iterdir()))
 
 
-def steady(plan: Plan) -> dict[str, Any]:
-    """What two plans of the same run have alike: without the config, since repeating a setting is not applying it, and without measured times."""
-    kept: dict[str, Any] = msgspec.to_builtins(plan)
-    del kept["config"], kept["advice"]
-    if plan.step is not None:
-        kept["step"] = plan.step.tried_s > 0
-        kept["choices"] = {name: choice.partition(" (")[0] for name, choice in plan.choices.items()}
-    return kept
+allreduce = partial(case, "allreduce")
+SETTING_CASES = [
+    *training_cases("allreduce"),
+    case("gossip", {"collective": "ring"}, changes(messages), collective="tree", link="tcp", **PROCESSES),
+    allreduce({"workers": 3}, becomes(in_forward("examples"), {8})),
+    allreduce({"cluster": "local"}, becomes(processes, 2)),
+    allreduce({"port": free_port}, becomes(uses_the_port), task=ProbedProcess, link="tcp", **PROCESSES),
+    allreduce({"balance": "auto"}, grows(largest_forward, 1), steps=24, faults=[slow(rank=1, factor=10)], **PROCESSES),
+    allreduce({"attackers": 2}, new_parameters, attack="sign_flip", attackers=1, workers=5),
+    allreduce({"checkpoint_copy": lambda folder: folder / "after" / "copy"}, becomes(has_files("copy/checkpoints/step-*"))),
+    allreduce({"tensorboard": True}, becomes(has_files("run/tensorboard/*"))),
+    allreduce({"track": "tensorboard"}, becomes(has_files("run/tensorboard/*"))),
+    allreduce({"tolerance": 0.0}, becomes(has_event("finished"), False), check_equivalence=2),
+    allreduce({"faults": FAILS_ONCE}, becomes(has_failed)),
+    allreduce({"restarts": 1}, becomes(has_failed, False), faults=FAILS_ONCE),
+    allreduce({"deadline_s": 0.1}, becomes(has_failed), faults=[delay(rank=1, seconds=1.0, step=6)], link="tcp", **PROCESSES),
+    allreduce({"device": "cuda"}, becomes(in_forward("device"), {"cuda"}), device="cpu", **PROCESSES),
+]
+
+#: Options whose only valid value follows from other settings. Each row also has a part of the expected message.
+REJECTED = [
+    ("tensor", "degree=2", 4, "degree=2 leaves 2 of 4 workers unused"),
+    ("pipeline", "stages=2", 4, "stages=2"),
+    ("pipeline", "accumulate=2", 2, "Use -o microbatches=2"),
+    ("localsgd", "within=gossip", 2, "within=gossip is not supported"),
+    ("localsgd", "within.compress=int8", 2, "within.compress=int8 is not supported"),
+    ("localsgd", "within.combine=median", 2, "within.combine=median is not supported"),
+    ("localsgd", "within.shared_step=on", 2, "within.shared_step=on is not supported"),
+    ("localsgd", "within.overlap=on", 2, "within.overlap=on is not supported"),
+    ("federated", "devices.kind=none devices.mbit=5", 2, "require a device type"),
+]
+# fmt: on
+
+#: Settings that need several hosts or a client. The tests that they map to cannot pass if they are ignored.
+TESTED_ELSEWHERE = {
+    "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
+    "insecure": test_torchrun.test_two_hosts_end_with_the_parameters_of_local,
+    "metrics_port": test_exporters.test_prometheus_scrapes_a_run_that_goes,
+}
+JOIN_SETTINGS = {"min_workers", "max_workers", "join_at", "key"}
+
+# -- tests
 
 
-def plan_of(pattern: str, options: dict[str, Any]) -> dict[str, Any] | str:
-    """Of a split model, without training it; or the refusal."""
-    settings = {name: value for name, value in BASE.items() if name != "cluster"}
-    try:
-        config = make_config(Regression(), pattern, "local", {}, options, partition="shuffle", **settings)
-        with open_cluster(config) as session:
-            return steady(explain(config, session, Silent()))
-    except WeftError as error:
-        return str(error)
-
-
-@pytest.fixture(scope="module")
-def base(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    return outcome(tmp_path_factory.mktemp("base") / "run")
+def option_names(options: type) -> Iterator[str]:
+    """Yield the names of a pattern's options, including nested ones such as ``outer.lr``."""
+    hints = typing.get_type_hints(options)
+    for option in dataclasses.fields(options):
+        yield option.name
+        for kind in typing.get_args(hints[option.name]) or [hints[option.name]]:
+            if kind is Pattern:  # only allreduce can be nested
+                yield from (f"{option.name}.{each.name}" for each in dataclasses.fields(weft.AllReduce))
+            elif dataclasses.is_dataclass(kind):
+                yield from (f"{option.name}.{name}" for name in option_names(kind))
 
 
 @pytest.mark.unit
-def test_the_table_knows_every_setting() -> None:
-    assert CHANGES.keys() == set(Config.__struct_fields__) - NOT_SETTINGS
-    for name, pattern in PATTERNS.items():
-        assert PATTERN_CHANGES[name].keys() == {f.name for f in dataclasses.fields(pattern)}
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_every_pattern_option_has_a_case(pattern: str) -> None:
+    covered = {each.name for each in OPTION_CASES if each.pattern == pattern}
+    covered |= {option.partition("=")[0] for name, option, *_ in REJECTED if name == pattern}
+    assert covered == set(option_names(PATTERNS[pattern]))
 
 
-@pytest.mark.parametrize(
-    "name", sorted(CHANGES.keys() - {"cluster", "faults", "restarts", "threads", "deadline_s", "keep"})
-)
-def test_setting_is_seen(tmp_path: Path, base: Any, name: str) -> None:
-    assert outcome(tmp_path / "run", **{name: CHANGES[name]}) != base
-
-
-def options_of(splits: bool) -> list[tuple[str, str]]:
-    return [
-        (p, o)
-        for p, options in PATTERN_CHANGES.items()
-        for o in options
-        if PATTERNS[p].capabilities.splits_model == splits
-    ]
+@pytest.mark.unit
+def test_every_run_setting_has_a_case() -> None:
+    covered = {each.name for each in SETTING_CASES} | TESTED_ELSEWHERE.keys() | JOIN_SETTINGS
+    assert covered == set(Config.__struct_fields__) - NOT_SETTINGS
 
 
 @pytest.fixture(scope="module")
-def as_they_were() -> dict[str, Any]:
-    """By pattern, what comes of its first options."""
-    return {}
+def baseline(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Run]:
+    """Return a function that trains without a case's setting. Cases with equal arguments share the run."""
+    cache: dict[str, Run] = {}
+
+    def train(case: Case, repetition: int = 0) -> Run:
+        key = repr((case.task, case.arguments(), repetition))
+        if key not in cache:
+            cache[key] = probed_run(tmp_path_factory.mktemp("baseline") / "before", case.task(), **case.arguments())
+        return cache[key]
+
+    return train
 
 
-@pytest.mark.parametrize(("pattern", "option"), options_of(splits=False))
-def test_pattern_option_is_seen(tmp_path: Path, as_they_were: dict[str, Any], pattern: str, option: str) -> None:
-    options = PATTERN_BASE[pattern]
-    if pattern not in as_they_were:
-        as_they_were[pattern] = outcome(tmp_path / "base", pattern=pattern, pattern_options=options)
-    changed = outcome(
-        tmp_path / "run", pattern=pattern, pattern_options=options | {option: PATTERN_CHANGES[pattern][option]}
-    )
-    assert not isinstance(as_they_were[pattern][0], type), "refused"
-    assert changed != as_they_were[pattern]
+def parameter_sets(cases: list[Case]) -> Iterator[Any]:
+    for each in cases:
+        marks = []
+        if each.settings["cluster"] == "local" or each.name == "cluster":
+            marks.append(pytest.mark.multiprocess)
+        if each.name == "device":
+            marks.append(pytest.mark.gpus(2))
+        yield pytest.param(each, id=f"{each.pattern}-{each.name}", marks=marks)
+
+
+def is_rejected(run: Run) -> bool:
+    """Return True if the run ended with a ConfigError before any worker started."""
+    return isinstance(run.error, ConfigError) and not run.values("started")
+
+
+def train_with_setting(folder: Path, case: Case) -> Run:
+    return probed_run(folder / "after", case.task(), **case.arguments(folder))
+
+
+def assert_effect(case: Case, before: Run, after: Run) -> None:
+    for run in (before, after):
+        if isinstance(run.error, ConfigError):
+            raise run.error
+    has_effect = case.effect(before, after)
+    assert has_effect, f"{case.name} lacks its effect. Errors without and with it: {before.error!r}, {after.error!r}."
+
+
+@pytest.mark.parametrize("case", list(parameter_sets(OPTION_CASES)))
+def test_a_pattern_option_takes_effect(tmp_path: Path, baseline: Any, case: Case) -> None:
+    (tmp_path / "availability.csv").write_text("client,from,to\n0,0,24\n1,0,24\n2,0,24\n")  # for devices.trace
+    assert_effect(case, baseline(case), train_with_setting(tmp_path, case))
+
+
+@pytest.mark.parametrize("case", list(parameter_sets(SETTING_CASES)))
+def test_a_run_setting_takes_effect(tmp_path: Path, baseline: Any, case: Case) -> None:
+    assert_effect(case, baseline(case), train_with_setting(tmp_path, case))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("case", list(parameter_sets(OPTION_CASES + SETTING_CASES)))
+def test_a_case_fails_if_its_setting_is_ignored(baseline: Any, case: Case) -> None:
+    with pytest.raises(AssertionError, match="lacks its effect"):
+        assert_effect(case, baseline(case), baseline(case, repetition=1))
+
+
+COMBINATION_OPTIONS = {"mesh": "sharded=2", "federated": "sample=2 local_steps=1"}
+COMBINATIONS = [
+    each
+    for pattern in PATTERNS
+    if pattern != "allreduce"
+    for each in training_cases(pattern, COMBINATION_OPTIONS.get(pattern, ""))
+]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("case", list(parameter_sets(COMBINATIONS)))
+def test_other_patterns_apply_or_reject_a_run_setting(tmp_path: Path, baseline: Any, case: Case) -> None:
+    after = train_with_setting(tmp_path, case)
+    if is_rejected(after):
+        assert case.name in str(after.error).replace("-", "_")
+    else:
+        assert_effect(case, baseline(case), after)
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("pattern", [name for name, pattern in PATTERNS.items() if pattern.capabilities.splits_model])
-def test_every_option_of_a_split_model_is_seen(tmp_path: Path, pattern: str) -> None:
-    """In the plan; where that stays the same, in what is trained."""
-    options, changes = PATTERN_BASE[pattern], PATTERN_CHANGES[pattern]
-    plans = [plan_of(pattern, options) for _ in range(5)]  # where a pipeline is cut is measured, and may differ
-    assert not isinstance(plans[0], str), plans[0]
-    assert any(plan in plans[:k] for k, plan in enumerate(plans)), "what differs each time hides what is not seen"
-    unseen = [name for name, value in changes.items() if plan_of(pattern, options | {name: value}) in plans]
-    trained = {
-        name: outcome(tmp_path / name, pattern=pattern, pattern_options=options | changed, cluster="local")[1]
-        for name, changed in {"base": {}, **{name: {name: changes[name]} for name in unseen}}.items()
-    }
-    assert [name for name in unseen if trained[name] == trained["base"]] == []
+@pytest.mark.parametrize(("pattern", "option", "workers", "message"), REJECTED)
+def test_an_option_is_rejected_before_any_worker_starts(
+    tmp_path: Path, pattern: str, option: str, workers: int, message: str
+) -> None:
+    options = parse_assignments(option.split(), "pattern")
+    run = probed_run(tmp_path / "run", Probed(), pattern=pattern, pattern_options=options, workers=workers, steps=2)
+    assert is_rejected(run)
+    assert message in str(run.error)
 
 
-@pytest.mark.ci
-def test_keep_is_seen(tmp_path: Path) -> None:
-    for keep in (1, 3):
-        outcome(tmp_path / str(keep), save_every=1, keep=keep)
-        assert len(list((tmp_path / str(keep) / "checkpoints").iterdir())) == keep
+@pytest.mark.unit
+@pytest.mark.parametrize("pattern", ["tensor", "pipeline"])
+def test_a_partition_is_rejected_if_all_workers_read_the_same_examples(tmp_path: Path, pattern: str) -> None:
+    run = probed_run(tmp_path / "run", Probed(), pattern=pattern, partition="contiguous", **BASE)
+    assert is_rejected(run)
+    assert "--partition contiguous has no effect" in str(run.error)
+
+
+@pytest.mark.unit
+@pytest.mark.parametrize("option", ["shared_step", "overlap"])
+def test_an_attack_does_not_silently_turn_an_option_off(tmp_path: Path, option: str) -> None:
+    settings = BASE | {"cluster": "inprocess", "attack": "sign_flip", "attackers": 1, "workers": 3}
+    run = probed_run(tmp_path / "run", Regression(), pattern_options={option: "on"}, **settings)
+    assert is_rejected(run)
+    assert f"{option}=on is not supported with attack=sign_flip" in str(run.error)
+
+
+class JoinsOnce(Silent):
+    """Joins the run at ``address`` as soon as it opens, and ends the run if joining fails."""
+
+    def __init__(self, pool: ThreadPoolExecutor, address: str, key: str) -> None:
+        self.join = partial(pool.submit, weft.join, address, task=Regression(), key=key)
+        self.stay: Future[Any] | None = None
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "open":
+            self.stay = self.join()
+
+    def on_idle(self) -> None:
+        if self.stay and self.stay.done():
+            self.stay.result()
 
 
 @pytest.mark.multiprocess
-def test_threads_are_seen(tmp_path: Path) -> None:
-    class Threads(Regression):
-        def loss(self, model: Any, batch: Any) -> torch.Tensor:
-            print("threads:", torch.get_num_threads())
-            return super().loss(model, batch)
-
-    weft.run(Threads(), workers=1, steps=1, threads=3, run_dir=tmp_path / "run")
-    assert "threads: 3" in (tmp_path / "run" / "logs" / "worker-0.log").read_text()
-
-
-# The deadline, faults, restarts and the local cluster are seen in tests/driver/supervision/test_recovery.py.
+def test_the_settings_for_joining_take_effect(tmp_path: Path, helpers: ThreadPoolExecutor) -> None:
+    """The run waits for a second worker, which connects to the given address and speaks TLS with the given key."""
+    address = f"127.0.0.1:{free_port(tmp_path)}"
+    key = tmp_path / "key"
+    make_key(key)
+    observer = JoinsOnce(helpers, address, str(key))
+    settings = {"workers": 1, "min_workers": 2, "max_workers": 2, "join_at": address, "key": str(key)}
+    weft.run(Regression(), "ps", **settings, steps=6, run_dir=tmp_path / "run", observer=observer)
+    assert observer.stay.result(60).ended
+    assert events_of(tmp_path / "run", "joined", "ticks")[0].kind == "joined"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -91,22 +92,30 @@ class Probed(Regression):
 
 
 class ProbedProcess(Probed):
-    """Also records each worker's TCP ports, and whether its parameters are in shared memory."""
+    """Also records each worker's TCP ports and its amount of shared memory."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         for connection in psutil.Process().net_connections("tcp"):
             record(self.log, kind="socket", port=connection.laddr.port)
-        record(self.log, kind="memory", is_shared=is_in_shared_memory(model.end.weight))
+        record(self.log, kind="shared memory", nbytes=sum(map(len, shared_mappings())))
         return super().loss(model, batch)
 
 
-def is_in_shared_memory(tensor: Tensor) -> bool:
+class ProbedWeights(Probed):
+    """Also records whether the parameters are in shared memory."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        address = model.end.weight.data_ptr()
+        record(self.log, kind="weights", is_shared=any(address in mapping for mapping in shared_mappings()))
+        return super().loss(model, batch)
+
+
+def shared_mappings() -> Iterator[range]:
+    """Yield the addresses of this process's writable shared memory."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, permissions = line.split()[:2]
-        start, end = (int(address, 16) for address in addresses.split("-"))
-        if start <= tensor.data_ptr() < end:
-            return permissions.endswith("s")
-    return False
+        if permissions == "rw-s":
+            yield range(*(int(address, 16) for address in addresses.split("-")))
 
 
 @dataclass
