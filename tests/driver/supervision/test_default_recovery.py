@@ -92,7 +92,8 @@ def test_a_run_restarts_from_memory_with_the_same_result(tmp_path, undisturbed, 
     assert ("frozen" in restart["reason"]) == (number == signal.SIGSTOP)
     assert len(watch.values("recovered")) == 1
     if pattern != "ps":  # its servers save to disk when they lose a worker
-        assert all(each.get("background") for each in watch.values("saved")[:-1])
+        saved_by_workers = {e.step for e in watch.events if e.kind == "saved" and e.role == "worker"}
+        assert saved_by_workers == {JOB["steps"]}
 
 
 @pytest.mark.ci
