@@ -21,6 +21,7 @@ import pytest
 import torch
 from tests.clusters import test_hosts_faults, test_torchrun
 from tests.report import test_exporters
+from tests.support.command_line import weft_command
 from tests.support.joining import events_of
 from tests.support.parameter_server import Constant
 from tests.support.probed_runs import Probed, ProbedProcess, ProbedWeights, Run, probed_run
@@ -576,6 +577,7 @@ COMBINATIONS = [
     for pattern in PATTERNS
     if pattern != "allreduce"
     for each in training_cases(pattern, COMBINATION_OPTIONS.get(pattern, ""))
+    if not (each.name == "partition" and pattern in ("tensor", "pipeline"))  # there is only one shard
 ]
 
 
@@ -600,12 +602,11 @@ def test_an_option_is_rejected_before_any_worker_starts(
     assert message in str(run.error)
 
 
-@pytest.mark.unit
-@pytest.mark.parametrize("pattern", ["tensor", "pipeline"])
-def test_a_partition_is_rejected_if_all_workers_read_the_same_examples(tmp_path: Path, pattern: str) -> None:
-    run = probed_run(tmp_path / "run", Probed(), pattern=pattern, partition="contiguous", **BASE)
-    assert is_rejected(run)
-    assert "--partition contiguous has no effect" in str(run.error)
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_the_plan_says_that_a_model_parallel_group_has_a_single_shard() -> None:
+    done = weft_command("explain", "digits", "-p", "pipeline", "-w", "2", "--partition", "contiguous", check=True)
+    assert "--partition contiguous makes a single shard" in " ".join((done.stdout + done.stderr).split())
 
 
 @pytest.mark.unit

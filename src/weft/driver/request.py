@@ -67,7 +67,6 @@ def make_config(
     )
     config = with_elastic_defaults(with_server_hosts(config))
     validation.check(config)
-    validation.check_partition(config)
     check_trackers(config)
     return config
 

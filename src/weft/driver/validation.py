@@ -142,21 +142,6 @@ def check(config: Config) -> None:
         _check_balance(config)
 
 
-def check_partition(config: Config) -> None:
-    """Reject a partition if the workers split only the model, and therefore all read the same examples.
-
-    Call this for new runs only. A resumed run cannot change its partition, but may switch to any layout.
-    """
-    pattern = registry.build(config.pattern, config.pattern_options)
-    if not (pattern.capabilities.splits_model and parse_partitioner(config.partition).fixed):
-        return
-    if config.workers > 1 and pattern.workload.num_local_batches(config.workers) == 1:
-        raise Incompatible(
-            f"--partition {config.partition} has no effect, because all workers of this {config.pattern!r} run train "
-            "on the same examples. Remove the option, or use --pattern mesh -o data=N."
-        )
-
-
 def _check_processes(config: Config, pattern: Pattern) -> None:
     """Check the total number of processes, including workers that may join later."""
     counts = {f"{role.name}s": role.count for role in pattern.roles(config.workers)}

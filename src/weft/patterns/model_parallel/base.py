@@ -17,6 +17,7 @@ import msgspec
 
 from weft.codecs.spec import NONE, parse
 from weft.config import PipelineChoice
+from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
     HELD_BACK,
@@ -160,7 +161,10 @@ class SplitPattern(Pattern):
                 yield pattern, [f"{name}={str(value).lower()}" for name, value in change.items()]
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        return plan_notes.notes(self.split(facts, config.workers))
+        notes = plan_notes.notes(self.split(facts, config.workers))
+        if parse_partitioner(config.partition).fixed and self.workload.num_local_batches(config.workers) == 1:
+            notes.append(f"--partition {config.partition} makes a single shard, which all workers train on together.")
+        return notes
 
     @property
     def costs(self) -> SplitCosts:
