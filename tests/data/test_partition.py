@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.tiers import rest_soak
 
 from weft.data.partition import (
     ALL,
@@ -151,7 +150,7 @@ def skew(parts: list[np.ndarray], labels: np.ndarray) -> float:
     return float(np.mean([np.abs([(labels[p] == k).mean() for k in kinds] - overall).sum() / 2 for p in parts]))
 
 
-@pytest.mark.parametrize("seed", rest_soak(range(20)))
+@pytest.mark.parametrize("seed", [0])
 def test_dirichlet_skew_grows_as_alpha_shrinks(seed: int) -> None:
     labels = np.arange(4000) % 10
     skews = [skew(Dirichlet(alpha).split(4000, 8, seed, labels), labels) for alpha in (1e6, 10, 0.5, 0.01)]

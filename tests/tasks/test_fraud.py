@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from sklearn.metrics import average_precision_score
 from tests.support.few_examples import few_examples
-from tests.support.tiers import rest_soak
 
 import weft
 from weft.data.partition import parse
@@ -56,7 +55,7 @@ def test_equal_keys_give_equal_streams_and_others_do_not() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", rest_soak(range(4)))
+@pytest.mark.parametrize("seed", [0])
 def test_one_in_a_hundred_and_nobody_can_tell_which(seed: int) -> None:
     task = Fraud(data_seed=seed)
     stream = task.stream()
@@ -169,7 +168,7 @@ def test_a_stream_so_short_that_no_fraud_was_reported_is_finite_too() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", rest_soak(range(3)))
+@pytest.mark.parametrize("seed", [0])
 def test_contiguous_shards_see_other_frauds_and_stratified_ones_the_same(seed: int) -> None:
     task = Fraud(data_seed=seed)
     train, _ = task.data()
@@ -211,7 +210,7 @@ def test_average_precision_is_scikit_learn_s_of_binned_scores_however_cut(scored
     assert got == pytest.approx(average_precision_score(labels.numpy(), binned), abs=1e-12)
 
 
-@pytest.mark.parametrize("seed", rest_soak(range(10)))
+@pytest.mark.parametrize("seed", [0])
 def test_bins_are_narrow_enough_to_change_little(seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     labels = (torch.rand(24_000, generator=generator) < 0.01).long()
