@@ -134,7 +134,7 @@ def tensor_norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 def _blocks(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
     """Split ``tensor`` into flat blocks in memory order, which needs no copy for any dense layout."""
     outermost_first = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
-    return tensor.permute(outermost_first).flatten().split(NORM_BLOCK)
+    return list(tensor.permute(outermost_first).flatten().split(NORM_BLOCK))
 
 
 def apply_all(chain: Sequence[Transform], update: Update) -> Update:

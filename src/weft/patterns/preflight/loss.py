@@ -154,9 +154,11 @@ def preserve_model_state(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def without_compilation() -> AbstractContextManager[None]:
+@contextmanager
+def without_compilation() -> Iterator[None]:
     """Run compiled code eagerly. A probe's batch sizes and modes would each compile it again, up to torch's limit."""
-    return torch.compiler.set_stance("force_eager")
+    with torch.compiler.set_stance("force_eager"):
+        yield
 
 
 def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
