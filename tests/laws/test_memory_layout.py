@@ -90,12 +90,19 @@ def test_fusing_the_optimizer_changes_nothing(tmp_path, pattern, optimizer, sett
     assert distance(fused, unfused) <= EQUAL
 
 
+class Einsum(nn.Linear):
+    """Under vmap, the gradient of its weight is transposed."""
+
+    def forward(self, x):
+        return torch.einsum("bi,oi->bo", x, self.weight) + self.bias
+
+
 class Vectorizable(Strided):
     """Leaves out the layers that check their strides, which would rule out stacked clients."""
 
     def model(self):
         model = nn.Sequential(
-            nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 4, (1, 2)), nn.Flatten(), MLP(8), nn.Linear(8, 1)
+            nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 4, (1, 2)), nn.Flatten(), MLP(8), Einsum(8, 3), nn.Linear(3, 1)
         )
         return model.to(memory_format=torch.channels_last)
 
