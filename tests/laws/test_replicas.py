@@ -132,7 +132,9 @@ def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Pa
     start, truth = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
     pattern = ParameterServer(servers=3, replicas=2, staleness="none", correction="rate", ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 60, "seed": 3, "run_dir": tmp_path / "run"}
-    result = weft.run(Regression("plain"), pattern, workers=3, faults=[kill(rank=4, step=30)], **settings)
+    result = weft.run(
+        Regression("plain"), pattern, workers=3, dtype="float64", faults=[kill(rank=4, step=30)], **settings
+    )
     assert result.steps == 60
     assert distance(final_parameters(tmp_path / "run"), truth) < 0.5 * distance(start, truth)
 
