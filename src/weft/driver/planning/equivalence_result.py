@@ -131,7 +131,9 @@ def describe_wrong_update(step: StepComparison, facts: Facts) -> str:
 
 def sharded_optimizer_cause(facts: Facts) -> str:
     """Return a cause and a remedy if an optimizer that mixes elements updates shards, and otherwise ""."""
-    if facts.optimizer.is_elementwise or not (facts.tensor or facts.sharding.block_bytes or facts.sharding.is_small):
+    # A pipeline has blocks too, but its stages update full parameters.
+    by_block = facts.sharding.block_bytes and not facts.pipeline
+    if facts.optimizer.is_elementwise or not (facts.tensor or by_block or facts.sharding.is_small):
         return ""
     return (
         f"The difference comes from applying {facts.optimizer.name} to parameter shards, because it needs the full "

@@ -16,11 +16,11 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state, without_compilation
+from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.precision import full_precision
+from weft.patterns.training.precision import full_precision, without_compilation
 from weft.patterns.training.rng_state import random_state
 from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples

@@ -21,7 +21,7 @@ from torch.utils.data import Subset, TensorDataset
 from weft.data.partition import Indices
 from weft.patterns.training.batches import targets_of
 from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.precision import full_precision
+from weft.patterns.training.precision import full_precision, without_compilation
 from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task, count_examples
@@ -154,13 +154,6 @@ def preserve_model_state(model: nn.Module) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def without_compilation() -> Iterator[None]:
-    """Run compiled code eagerly. A probe's batch sizes and modes would each compile it again, up to torch's limit."""
-    with torch.compiler.set_stance("force_eager"):
-        yield
-
-
 def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
     buffers = buffer_slots(model, dict(model.named_buffers()))
     return discard_writes([at for each in buffers.values() for at in each])
@@ -172,13 +165,13 @@ class LossProbe:
         self.largest = 0.0  # the largest absolute loss so far
         self.fits = {torch.bfloat16, torch.float16}  # the dtypes that represent all losses so far exactly
         self.classes = ClassWeights()
+        self.model_eps = max(torch.finfo(p.dtype).eps for p in model.parameters() if p.is_floating_point())
 
     @property
     def rounding(self) -> float:
         """The rounding error to allow in a loss. Its mean may be less precise than the parameters."""
-        of_model = max(torch.finfo(p.dtype).eps for p in self.model.parameters() if p.is_floating_point())
-        of_mean = max((torch.finfo(dtype).eps for dtype in self.fits), default=0.0)
-        return max(ROUNDING_EPS * of_model, 2 * of_mean) * self.largest
+        loss_eps = max((torch.finfo(dtype).eps for dtype in self.fits), default=0.0)
+        return max(ROUNDING_EPS * self.model_eps, 2 * loss_eps) * self.largest
 
     def of(self, *parts: Indices) -> tuple[float, float]:
         """Return (loss, weight) of a batch that contains all ``parts``."""

@@ -59,3 +59,10 @@ def full_precision() -> Iterator[None]:
             undo = _undo.pop()
             if not _undo:
                 undo.close()
+
+
+@contextlib.contextmanager
+def without_compilation() -> Iterator[None]:
+    """Run compiled code eagerly. A check's batch sizes and modes would each compile it again, up to torch's limit."""
+    with torch.compiler.set_stance("force_eager"):
+        yield

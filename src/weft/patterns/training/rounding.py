@@ -15,6 +15,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from weft.patterns.training.precision import without_compilation
+
 aten = torch.ops.aten
 #: The kernels of these operators choose their summation order by the shapes of their inputs.
 PRODUCTS = (
@@ -38,7 +40,7 @@ def rounding_tolerance(
         base: Returns the base tolerance for the name of a dtype.
         widen: Whether the measured effect may raise the tolerance.
     """
-    with torch.compiler.set_stance("force_eager"), RandomRounding() as rounding:
+    with without_compilation(), RandomRounding() as rounding:
         noise = difference_of_rerun()
     lower = max(map(base, rounding.backward_dtypes), default=0.0)
     if not (widen and math.isfinite(noise)):

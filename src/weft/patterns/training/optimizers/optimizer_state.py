@@ -132,7 +132,7 @@ def load_optimizer_state_by_name(
 
 
 def _state_in_layout_of(state: Mapping[str, Any], param: nn.Parameter) -> dict[str, Any]:
-    """Give the state's elementwise tensors the layout of ``param``. Another pattern may have saved them in another."""
+    """Give the state's elementwise tensors the layout of ``param``. A checkpoint may have a different layout."""
     result = dict(state)
     for key, value in state.items():
         if isinstance(value, torch.Tensor) and value.shape == param.shape:
