@@ -12,8 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from weft.clusters.base import Exited, MemberSpec, Output, ProcessHandle, WorkerCall
+from weft.clusters.base import Exited, MemberSpec, Output, ProcessHandle
 from weft.clusters.local import Local
+from weft.clusters.temporary_workers import call
+from weft.report.exporters import Silent
 
 pytestmark = pytest.mark.multiprocess
 PATIENCE_S = 60.0
@@ -38,11 +40,10 @@ def send_gpu_variables(seat: ProcessHandle) -> None:
 def test_workers_detect_gpus_as_plain_torch_does_unless_they_use_the_cpu(asked: str, chosen: str, hidden: bool) -> None:
     """The NVML check reports GPUs that torch cannot use with an old driver, and then every Adam step fails."""
     with Local().open([]) as session:
-        call = WorkerCall(session, print)
         payload = {"config": {"device": asked}, "facts": {"device": chosen} if chosen else None}
-        assert not call(f"{__name__}:send_gpu_variables", payload).failed
-    expected = {name: os.environ.get(name) for name in call.reply}
-    assert call.reply == expected | ({"CUDA_VISIBLE_DEVICES": ""} if hidden else {})
+        reply = call(session, Silent(), f"{__name__}:send_gpu_variables", payload)
+    expected = {name: os.environ.get(name) for name in reply}
+    assert reply == expected | ({"CUDA_VISIBLE_DEVICES": ""} if hidden else {})
 
 
 def wait_for(true) -> None:

@@ -21,10 +21,10 @@ from typer.testing import CliRunner
 
 import weft
 from weft.cli import app
+from weft.clusters.interrupts import Interrupts
 from weft.config import COMMON_PART
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
-from weft.driver.supervision.stopping import Interrupts
 from weft.errors import CheckpointError, Paused
 from weft.events import read_events
 from weft.resilience import checkpoint

@@ -22,13 +22,13 @@ from tests.support.reference import Odd, Regression, distance, train_plainly
 
 import weft
 from weft import ParameterServer
+from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, TaskRef
 from weft.driver.join_client import JoinAttempt
 from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_listener import Hello, Refusal
 from weft.driver.supervision.join_server import Admission, JoinServer, Offer
-from weft.driver.supervision.stopping import Interrupts
 from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event

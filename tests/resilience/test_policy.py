@@ -17,25 +17,24 @@ def late(member: int, *blames: int) -> Failure:
 
 def test_a_worker_is_done_without_as_long_as_nobody_ended_the_run() -> None:
     toll = FailureRecord()
-    assert toll.spares(KILLED, may_go=True)
+    assert toll.add(KILLED, is_tolerated=True)
     assert not toll.failures
-    assert not toll.spares(
-        Failure(1, kind="ValueError"), may_go=True
-    )  # a mistake in the task: the others would come to it, too
+    raised = Failure(1, kind="ValueError")
+    assert not toll.add(raised, is_tolerated=raised.is_isolated())  # the other workers would raise it too
     assert [f.member for f in toll.failures] == [1]
-    assert not toll.spares(late(2, 1), may_go=True)
+    assert not toll.add(late(2, 1), is_tolerated=True)
     assert [f.member for f in toll.failures] == [1, 2]
 
 
 def test_one_that_joined_may_make_its_own_mistakes() -> None:
-    assert FailureRecord().spares(Failure(7, kind="ValueError"), may_go=True, came_later=True)
+    assert Failure(7, kind="ValueError").is_isolated(is_late=True)
 
 
 def test_who_was_spared_speaks_when_it_is_blamed_and_once() -> None:
     toll = FailureRecord()
-    toll.spares(KILLED, may_go=True)
+    toll.add(KILLED, is_tolerated=True)
     for server in (2, 3):
-        toll.spares(Failure(server, "server", kind="PeerLost", blames=(0,)), may_go=False)
+        toll.add(Failure(server, "server", kind="PeerLost", blames=(0,)), is_tolerated=False)
     assert [f.member for f in toll.failures] == [0, 2, 3]
     assert root_cause(toll.failures) == KILLED
 
@@ -47,7 +46,7 @@ def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
         toll, workers = FailureRecord(), {0, 1}
         for member in order:
             workers.discard(member)
-            toll.spares(said[member], may_go=member < 2 and bool(workers))
+            toll.add(said[member], is_tolerated=member < 2 and bool(workers))
         assert root_cause(toll.failures).member in (2, 3), order
 
 
@@ -70,9 +69,11 @@ def test_who_is_killed_at_the_same_place_each_time_is_given_up_however_long_it_t
 def test_how_one_ended_is_not_how_its_successor_does() -> None:
     """It was killed, another came, and that one is not heard any more."""
     toll = FailureRecord()
-    toll.spares(Failure(3, "server", signal=9, signal_name="SIGKILL"), may_go=True)
+    toll.add(Failure(3, "server", signal=9, signal_name="SIGKILL"), is_tolerated=True)
     toll.mark_replaced(3)
-    toll.spares(Failure(0, kind="DeadlineExceeded", message="server 3 gave no sign of life", blames=(3,)), may_go=False)
+    toll.add(
+        Failure(0, kind="DeadlineExceeded", message="server 3 gave no sign of life", blames=(3,)), is_tolerated=False
+    )
     assert root_cause(toll.failures, roles={3: "server"}) == Failure(
         3, "server", kind="DeadlineExceeded", message="server 3 gave no sign of life"
     )

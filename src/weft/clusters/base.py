@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Self
 from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
 from weft.cost import AUTO, LinkSpeed, all_reduce_bytes
-from weft.errors import Interrupted
 from weft.utils.run_origin import ProcessEnvironment
 
 if TYPE_CHECKING:
@@ -367,35 +366,6 @@ class Cluster(ABC):
         if world == 1:
             return "none", "a single worker needs no communication"
         return ("nccl", "gradients on GPUs") if device == "cuda" else ("tcp", "processes on several hosts")
-
-
-@dataclass
-class WorkerCall:
-    """A callable that runs one entry point in a temporary worker and collects its messages."""
-
-    session: Session
-    on_output: Callable[[Output], None]
-    reply: dict[str, Any] = field(default_factory=dict)
-
-    def __call__(self, entry: str, payload: dict[str, Any]) -> Exited:
-        """Run ``entry``, merge its messages into ``reply``, and return its exit event.
-
-        There is no timeout, because a model may be slow and the user can interrupt the wait.
-        """
-        self.reply = {}
-        self.session.start([MemberSpec(-1, "preflight", entry, payload)], [])
-        while True:
-            for event in self.session.poll(1.0):
-                if isinstance(event, Message):
-                    self.reply.update(event.data)
-                elif isinstance(event, Output):
-                    self.on_output(event)
-                elif isinstance(event, StopRequested):
-                    raise Interrupted(
-                        f"Rank {event.rank} received a stop signal before training began. No progress was lost."
-                    )
-                elif isinstance(event, Exited):
-                    return event
 
 
 def all_reduce_bytes_fn(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:

@@ -25,15 +25,16 @@ import msgspec
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.session import AgentSession, Node
-from weft.clusters.base import Cluster, ProcessHandle, Session, WorkerCall
+from weft.clusters.base import Cluster, ProcessHandle, Session
 from weft.clusters.channel import Channel, Inbox, silence_for
 from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.launchers import MARK, PLAIN, ancestor_id, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Pipe
+from weft.clusters.temporary_workers import call
 from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.tcp import listen
 from weft.comm.tls import secured
-from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, from_wire
+from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, MemberFailed, from_wire
 from weft.machine.descriptors import allow_open_files, wait_ready
 from weft.machine.linux import die_with_parent
 from weft.utils.run_origin import ProcessEnvironment
@@ -61,10 +62,13 @@ def use_store(seat: ProcessHandle) -> None:
     """Write rank 0's address to torchrun's store, or wait for it and report it. This runs in a helper process."""
     from weft.comm.torch_distributed import connect_store
 
-    store = connect_store(**seat.spec.payload["store"])
-    if seat.spec.payload["address"]:
-        store.set("leader", seat.spec.payload["address"])
-    seat.send({"address": store.get("leader").decode()})
+    try:
+        store = connect_store(**seat.spec.payload["store"])
+        if seat.spec.payload["address"]:
+            store.set("leader", seat.spec.payload["address"])
+        seat.send({"address": store.get("leader").decode()})
+    except RuntimeError as error:
+        raise CommError(str(error)) from error
 
 
 class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -104,13 +108,18 @@ class Launched:
             return "127.0.0.1" if place.on_one_host else place.master_addr, place.master_port
         # Without --rdzv-id, place.job differs between hosts, so it cannot be the prefix.
         store = {"host": place.master_addr, "port": place.master_port, "prefix": f"weft/{os.environ[MARK]}"}
-        ask = WorkerCall(session, lambda output: print(output.text, end="", file=sys.stderr))
-        ended = ask(f"{__name__}:use_store", {"store": store | {"deadline_s": deadline_s}, "address": own})
-        if ended.failed:
-            cause = ended.error["message"] if ended.error else f"its process exited with {ended.signal or ended.code}"
-            raise DeadlineExceeded(f"Cannot use torchrun's store at {place.master_addr}:{place.master_port}: {cause}")
-        host, port = ask.reply["address"].split()
+        payload = {"store": store | {"deadline_s": deadline_s}, "address": own}
+        try:
+            reply = call(session, self, f"{__name__}:use_store", payload, who="helper")
+        except (CommError, MemberFailed) as error:
+            raise DeadlineExceeded(
+                f"Cannot use torchrun's store at {place.master_addr}:{place.master_port}: {error}"
+            ) from error
+        host, port = reply["address"].split()
         return host, int(port)
+
+    def on_output(self, member: int, text: str) -> None:
+        print(text, end="", file=sys.stderr)
 
 
 class Leader(AgentSession):

@@ -22,11 +22,11 @@ from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.host_list import format_hosts, parse_hosts
 from weft.clusters.local import Local
 from weft.clusters.ssh import Hosts
+from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config, TaskRef
 from weft.doctor.findings import Driver, Finding, count, judge_driver, judge_shared_memory
 from weft.driver import Interrupts, make_config, start
 from weft.driver.planning.equivalence_plan import GPU_TOLERANCES, TOLERANCES
-from weft.driver.temporary_workers import call, call_all
 from weft.errors import ConfigError, Incompatible, Interrupted, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.exporters import Observer

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from weft.clusters import rank_here
 from weft.clusters.agents.versions import versions
 from weft.clusters.base import Cluster, Session
+from weft.clusters.interrupts import Interrupts
 from weft.codecs.selection import Probe
 from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder, TaskRef
 from weft.driver.launch import finished_result, lead_or_follow, resume_with, start, this_launch
@@ -18,7 +19,6 @@ from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, make_task_ref, open_cluster
 from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout
 from weft.driver.supervision.results import RunResult
-from weft.driver.supervision.stopping import Interrupts
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import RunFolderError
 from weft.patterns.base import Pattern

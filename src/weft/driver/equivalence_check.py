@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 
 from weft.clusters.base import Session
+from weft.clusters.temporary_workers import call, call_all
 from weft.config import EQUIVALENCE, RunFolder
 from weft.driver.planning.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
 from weft.driver.planning.equivalence_result import Equivalence, failure_message
 from weft.driver.planning.prepare import Prepared
-from weft.driver.temporary_workers import call, call_all
 from weft.errors import MemberFailed, NotEquivalent, RunFolderError
 from weft.report.exporters import Observer
 from weft.report.formatting import format_bytes

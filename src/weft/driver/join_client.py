@@ -15,19 +15,18 @@ import msgspec
 
 from weft.clusters import PRELOAD, pick_cluster
 from weft.clusters.base import Exited, MemberSpec, Message, Output, Session
+from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.process_monitor import STOP_S, Polled, ProcessMonitor, Stopping, failure_of
 from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.request import make_task_ref
 from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
 from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Seat
-from weft.driver.supervision.stopping import Interrupts
-from weft.driver.temporary_workers import failure_of
 from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
 from weft.report.lines import LineBuffer
-from weft.resilience.failure_policy import Failure
 from weft.utils.shell_commands import join_command
 from weft.version import __version__
 
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 CONNECT_S = 10.0
 RETRY_S = 0.5
 VERDICT_S = 10.0  # how long to wait for the run's status after the worker loses its peers
-LEAVE_S = 30.0  # added to the timeout, so that a leaving worker can finish its local batch
 
 
 @dataclass(frozen=True)
@@ -164,10 +162,7 @@ class JoinAttempt:
         self.session, self.address, self.task, self.threads = session, address, task, threads
         self.say, self.interrupts = say, interrupts
         self.lines = LineBuffer()  # buffers the worker's output
-        self.exited: Exited | None = None
         self.over: EndNotice | None = None
-        self.over_s = 0.0
-        self.left_s: float | None = None  # when the user asked the worker to leave
 
     def run(self, signpost: JoinRedirector, redirected: bool = False) -> Stay | None:
         """Join the run and train. Return None if the caller should try again, for example because the run restarts."""
@@ -254,24 +249,37 @@ class JoinAttempt:
         for note in self.session.restore_environment(around):
             self.say(note)
         key = self.key and os.path.abspath(self.key)  # the worker uses the run's working directory
-        self.session.start([spec], [dataclasses.replace(place.link, key=key)])
-        while self.exited is None:
-            self.hear(pipe)
-            self.forward(pipe)
-            signpost.answer()
-            now = time.monotonic()
-            if self.interrupts.count and self.left_s is None:
-                self.say("Leaving after the current local batch. Press Ctrl-C again to leave immediately.")
-                self.session.request_stop()
-                self.left_s = now
-            too_late = self.left_s is not None and now - self.left_s > config.deadline_s + LEAVE_S
-            lost = self.over is not None and now - self.over_s > config.deadline_s + LEAVE_S
-            if self.interrupts.count > 1 or too_late or lost:
-                self.session.kill()
-        failure = failure_of(self.exited, place.role)
-        if failure.is_secondary and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
-            self.hear(pipe)
-        return self.end(place, failure, self.left_s is not None)
+
+        def handle(event: object) -> None:
+            match event:
+                case Message(_, data):
+                    self.forward(pipe, event=data["event"])
+                case Output(member, text):
+                    self.forward(pipe, output=text)
+                    for line in self.lines.add(member, text):
+                        self.say(line)
+                case Exited(_, code, signal, error):
+                    self.forward(
+                        pipe, exited={"code": code, "signal": signal, "error": error}, left=monitor.is_stopping
+                    )
+                case Stopping():
+                    self.say("Leaving after the current local batch. Press Ctrl-C again to leave immediately.")
+                case Polled():
+                    self.hear(pipe)
+                    signpost.answer()
+                    if self.over is not None or monitor.is_stopping:
+                        monitor.kill_after(config.deadline_s + STOP_S)
+
+        monitor = ProcessMonitor(
+            self.session,
+            [spec],
+            handle,
+            interrupts=self.interrupts,
+            deadline_s=config.deadline_s,
+            kills_frozen=False,  # the run continues without a frozen worker, and admits it again when it resumes
+        )
+        monitor.run([dataclasses.replace(place.link, key=key)])
+        return self.end(pipe, place, monitor.exits[place.member], monitor.is_stopping)
 
     def own(self, config: Config) -> Config:
         """Return the run's config with this machine's task instance and thread count, if they were given.
@@ -298,29 +306,17 @@ class JoinAttempt:
         except (Closed, KeyError, TypeError, msgspec.ValidationError):
             self.over = EndNotice("the connection was closed", failed=True)
         if self.over is not None:
-            self.over_s = time.monotonic()
             self.session.request_stop()
 
-    def forward(self, pipe: Pipe) -> None:
-        for event in self.session.poll(0.1):
-            told: dict[str, Any]
-            if isinstance(event, Message):
-                told = {"event": event.data["event"]}
-            elif isinstance(event, Output):
-                told = {"output": event.text}
-                for line in self.lines.add(event.member, event.text):
-                    self.say(line)
-            elif isinstance(event, Exited):
-                self.exited = event
-                told = {"exited": {"code": event.code, "signal": event.signal, "error": event.error}}
-                told["left"] = self.left_s is not None
-            else:
-                continue
-            if self.over is None:
-                with contextlib.suppress(Closed):
-                    pipe.send(told)
+    def forward(self, pipe: Pipe, **message: Any) -> None:
+        if self.over is None:
+            with contextlib.suppress(Closed):
+                pipe.send(message)
 
-    def end(self, place: Admission, failure: Failure, was_asked: bool) -> Stay | None:
+    def end(self, pipe: Pipe, place: Admission, exited: Exited, was_asked: bool) -> Stay | None:
+        failure = failure_of(exited, place.role)
+        if failure.is_secondary and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
+            self.hear(pipe)
         if self.interrupts.count > 1:
             raise Interrupted(
                 "This worker left the run immediately. The other workers will take over its unfinished work."
@@ -328,12 +324,11 @@ class JoinAttempt:
         if self.over is not None and self.over.again:
             self.say(f"Joining again, because {self.over.why}.")
             return None
-        assert self.exited is not None
-        if self.exited.error is not None and (self.over is None or not failure.is_secondary):
-            raise from_wire(self.exited.error)
+        if exited.error is not None and (self.over is None or not failure.is_secondary):
+            raise from_wire(exited.error)
         if self.over is not None and self.over.failed:
             raise CommError(f"The run has failed or is no longer reachable: {self.over.why}")
-        if self.exited.failed and self.over is None:
+        if exited.failed and self.over is None:
             raise MemberFailed(
                 f"{place.role.capitalize()} {place.member} failed on this machine: {failure.cause}",
                 member=place.member,

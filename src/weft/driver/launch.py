@@ -20,6 +20,7 @@ import msgspec
 from weft import cost
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
+from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
 from weft.config import DATA, ORIGIN, PLAN, Config, RunFolder
 from weft.driver import equivalence_check, validation
@@ -29,7 +30,6 @@ from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import command_of, find_run_folder
 from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.run_copy import check_copy
-from weft.driver.supervision.stopping import Interrupts
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
 from weft.events import Event

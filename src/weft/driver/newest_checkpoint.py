@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import Session
+from weft.clusters.temporary_workers import call
 from weft.config import CHECKPOINTS, Config, RunFolder
-from weft.driver.temporary_workers import call
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
 from weft.patterns import registry

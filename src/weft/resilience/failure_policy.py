@@ -40,17 +40,22 @@ class Failure:
         return isinstance(kind, type) and issubclass(kind, CommError) and not issubclass(kind, errors.Mismatch)
 
     @property
+    def is_unexplained(self) -> bool:
+        """Whether the root cause lies elsewhere, as with a lost peer, a timeout, or mismatched collective calls."""
+        return self.is_secondary or self.kind == "Mismatch"
+
+    @property
     def is_out_of_memory(self) -> bool:
         """Whether a memory allocation failed in Python, NumPy or torch."""
         return "MemoryError" in self.kind or "can't allocate memory" in self.message
 
-    @property
-    def is_tolerable(self) -> bool:
-        """Whether the other processes can continue, because they are not expected to hit the same error.
+    def is_isolated(self, is_late: bool = False) -> bool:
+        """Return True if the other processes are not expected to fail in the same way.
 
-        This is True if the process was killed, lost its connection, or ran out of memory.
+        This is the case if the process was killed, lost its connection or ran out of memory, but not if its whole host
+        was lost. ``is_late`` is True for a process that joined a running job, whose errors are all its own.
         """
-        return self.is_secondary or not self.kind or self.is_out_of_memory
+        return not self.lost and (is_late or self.is_secondary or not self.kind or self.is_out_of_memory)
 
     @property
     def where(self) -> str:
@@ -82,16 +87,12 @@ class FailureRecord:
         """Forget the tolerated failure of ``member``, because a replacement has started."""
         self.tolerated = [failure for failure in self.tolerated if failure.member != member]
 
-    def spares(self, failure: Failure, may_go: bool, came_later: bool = False) -> bool:
+    def add(self, failure: Failure, is_tolerated: bool) -> bool:
         """Record ``failure``, and return True if training can continue without the failed process.
 
         Once a fatal failure is recorded, all later ones count as fatal too, because they may reveal the root cause.
-
-        Args:
-            may_go: Whether other processes can take over the work of the failed process.
-            came_later: Whether the process joined a running job. If so, the kind of error does not matter.
         """
-        if may_go and (failure.is_tolerable or came_later) and not self.failures:
+        if is_tolerated and not self.failures:
             self.tolerated.append(failure)
             return True
         named = [each for each in self.tolerated if each.member in failure.blames]

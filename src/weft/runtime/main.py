@@ -250,7 +250,7 @@ def closing_with_reason(endpoint: Endpoint, is_late: bool) -> Iterator[Endpoint]
             endpoint.close(error)
         else:
             failure = Failure(endpoint.member, kind=type(error).__name__, message=str(error))
-            kind = CommError if is_late or failure.is_tolerable else PeerFailed
+            kind = CommError if failure.is_isolated(is_late) else PeerFailed
             endpoint.close(kind(failure.cause, (endpoint.member,)))
         raise
     endpoint.close()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import codecs
 import contextlib
 import itertools
-import math
-import signal
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -17,14 +15,12 @@ import msgspec
 
 from weft.clusters.agents.session import AgentSession, Node
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.process_monitor import Polled, ProcessMonitor
 from weft.clusters.ssh import SshSession
 from weft.config import Config, RunFolder, TaskRef
-from weft.driver.supervision.failures import FailedAttempt, log_failure
-from weft.driver.supervision.processes import SupervisedProcesses
-from weft.driver.supervision.stopping import STOP_S, Interrupts
-from weft.driver.temporary_workers import failure_of
+from weft.driver.supervision.failures import FailedAttempt, failed_attempt, log_failure
 from weft.errors import CommError, Interrupted, MemberFailed, Mismatch, WeftError, from_wire
-from weft.events import Event
 from weft.report.exporters import Observer, Silent
 from weft.resilience.failure_policy import decide
 from weft.scripts.isolation import collect_outputs
@@ -32,7 +28,6 @@ from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
 from weft.utils.shell_commands import as_argument
 
-FAILURE_S = 3.0  # grace period for the other workers to exit after one has failed
 RETURN_S = 60.0  # how long a restart waits for a lost host
 TAIL_BYTES = 3000
 
@@ -59,12 +54,11 @@ def open_session(spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False) 
         yield session
 
 
-class ScriptAttempt(SupervisedProcesses):
+class ScriptAttempt:
     """One start of a script's processes.
 
     Attributes:
-        notes: The messages of the workers that are neither events nor errors, merged.
-        errors: The exception that each failed worker has reported.
+        notes: The messages of the workers other than errors, merged.
     """
 
     def __init__(
@@ -76,49 +70,41 @@ class ScriptAttempt(SupervisedProcesses):
             MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=sinks.streams)
             for rank in range(spec.workers)
         ]
-        super().__init__(session, members, log, spec.request.deadline_s or DEADLINE_S)
-        self.script_log, self.sinks, self.interrupts = log, sinks, interrupts
+        self.monitor = ProcessMonitor(
+            session,
+            members,
+            self.handle,
+            interrupts=interrupts,
+            deadline_s=spec.request.deadline_s or DEADLINE_S,
+            # Without --restarts, a user may suspend a worker and continue it, as under torchrun. Trials are unattended.
+            kills_frozen=bool(spec.restarts or spec.outputs or spec.trial),
+        )
+        self.log = log
+        self.sinks = sinks
         self.notes: dict[str, Any] = {}
-        self.errors: dict[int, dict[str, Any]] = {}
         self._decoders = defaultdict[tuple[int, int], Any](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
-        self._until_s, self._has_signaled = math.inf, False
 
-    def watch(self) -> FailedAttempt | None:
-        self.supervise([LinkSpec("tcp", len(self.members), self.failures.deadline_s)])
-        return self.failures.summary(self.failures.record.failures) if self.failures else None
+    def supervise(self) -> FailedAttempt | None:
+        # The workers open their own links, and use this group only to reach the launcher's store.
+        group = LinkSpec("none", world=len(self.monitor.members), deadline_s=self.monitor.deadline_s)
+        self.monitor.run([group])
+        return failed_attempt(self.monitor)
 
     def handle(self, event: object) -> None:
         match event:
-            case Printed():
-                self.log.on_output(event.member, self._decoders[event.member, event.stream].decode(event.data))
-                if event.member == 0 and self.sinks.show is not None:
+            case Printed(rank, stream, output):
+                self.log.on_output(rank, self._decoders[rank, stream].decode(output))
+                if rank == 0 and self.sinks.show is not None:
                     self.sinks.show(event)
-            case Message(data={"error": error}):  # sent at once, because the script's shutdown may be slow
-                self.errors[event.member] = error
-                self._fail(Exited(event.member, 1, error=error))
-            case Message(data={"event": values}):
-                self.failures.hear(msgspec.convert(values, Event), event.member)
-                self.script_log.on_message(event.data)
-            case Message():
-                self.script_log.on_message(event.data)
-                self.notes |= event.data
-            case Exited():
-                del self.alive[event.member]
-                if event.failed and event.member not in self.errors:
-                    self._fail(event)
-
-    def _fail(self, exited: Exited) -> None:
-        if not (self.killed or self._has_signaled or "is_over" in self.notes):
-            self.failures.spares(failure_of(exited, "worker"), may_go=False, came_later=False)
-            self._until_s = min(self._until_s, time.monotonic() + FAILURE_S)
-
-    def after_poll(self) -> None:
-        if self.interrupts.count and not self._has_signaled:
-            self._has_signaled, self._until_s = True, time.monotonic() + STOP_S
-            self.session.signal(self.interrupts.signal or signal.SIGKILL)
-
-    def should_kill(self) -> bool:
-        return self.interrupts.count > 1 or "is_over" in self.notes or time.monotonic() > self._until_s
+            case Message(rank, {"error": error}):  # sent at once, because the script's shutdown may be slow
+                self.monitor.record_exit(Exited(rank, code=1, error=error), "worker")
+            case Message(_, {"is_over": _}):
+                self.monitor.kill("the trial has used up its budget")
+            case Message(_, data):
+                self.log.on_message(data)
+                self.notes |= data
+            case Polled():
+                self.log.on_idle()
 
 
 def supervise_script(
@@ -161,7 +147,7 @@ def run_attempts(
             log.tell("warning", text=text)
         placed = {"folder": str(folder.path), "hosts": [list(ranks) for ranks in session.hosts], "restart": restart}
         attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, sinks, interrupts)
-        failed = attempt.watch()
+        failed = attempt.supervise()
         if interrupts.count:
             where = f"launch again with --run-dir {as_argument(log.folder.path)}"
             raise Interrupted(
@@ -182,7 +168,7 @@ def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, r
     """Return the error that ends the run. ``reason`` explains why the script is not restarted, and may be empty."""
     first, hang = failed.culprit, failed.hang
     rank, cause, shown = first.member, first.cause, first.traceback
-    if (wire := attempt.errors.get(rank)) is not None:
+    if (wire := attempt.monitor.exits[rank].error) is not None:
         error = from_wire(wire)
         if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
             return error  # one of Weft's own errors, which needs no traceback

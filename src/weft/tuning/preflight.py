@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from weft.clusters.base import ProcessHandle, Session
+from weft.clusters.temporary_workers import call
 from weft.config import TaskRef
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_task_ref
-from weft.driver.temporary_workers import call
 from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.exporters import Silent

@@ -13,10 +13,10 @@ import msgspec
 from weft.clusters import PRELOAD
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.interrupts import Interrupts
 from weft.clusters.local import Local
 from weft.config import PLAN, Config, RunFolder
 from weft.driver.launch import resume_with, start, this_launch
-from weft.driver.supervision.stopping import Interrupts
 from weft.errors import Paused
 from weft.events import losses_of, read_events
 from weft.plan import Plan

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import IO, Any
 
+from weft.clusters.interrupts import Interrupts
 from weft.config import EVENTS
-from weft.driver.supervision.stopping import Interrupts
 from weft.errors import (
     CheckpointError,
     ConfigError,

@@ -290,5 +290,5 @@ def test_who_is_missing_is_called_by_its_own_role() -> None:
 )
 def test_who_had_no_memory_may_be_done_without(kind: str, message: str, spared: bool) -> None:
     failure = Failure(3, "server", kind=kind, message=message)
-    assert failure.is_tolerable is spared
+    assert failure.is_isolated() is spared
     assert failure.cause == f"{kind}: {message or 'out of memory'}"

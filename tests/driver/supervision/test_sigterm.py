@@ -22,7 +22,7 @@ from tests.support.torchrun import TORCHRUN
 from torch.utils.data import DataLoader, IterableDataset
 
 import weft
-from weft.driver.supervision.stopping import Interrupts
+from weft.clusters.interrupts import Interrupts
 
 WAIT_S = 120
 WEFT = [sys.executable, "-m", "weft"]

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session, hosts_of
+from weft.clusters.temporary_workers import call_all
 from weft.codecs.selection import Choice, ExchangeOption, LinkRow, Probe, choose
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
 from weft.comm.link_benchmark import HEAP_BYTES
@@ -23,7 +24,6 @@ from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
-from weft.driver.temporary_workers import call_all
 from weft.errors import ConfigError
 from weft.patterns import registry
 from weft.patterns.base import Pattern

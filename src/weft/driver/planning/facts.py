@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session
+from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config
-from weft.driver.temporary_workers import call, call_all
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 

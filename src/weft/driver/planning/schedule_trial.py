@@ -19,11 +19,11 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session, all_reduce_bytes_fn
+from weft.clusters.temporary_workers import call_all
 from weft.codecs.selection import format_time
 from weft.config import Config, PipelineChoice
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved
-from weft.driver.temporary_workers import call_all
 from weft.errors import DeadlineExceeded, MemberFailed
 from weft.events import Event
 from weft.patterns.base import Pattern

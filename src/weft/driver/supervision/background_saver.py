@@ -66,7 +66,7 @@ class BackgroundSaver(contextlib.ExitStack):
     def mtbf_s(self) -> float:
         return (time.monotonic() - self._begun) / self.failures if self.failures else 0.0
 
-    def hear(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if event.kind == "saved":
             self._intact.add(Path(event.values["path"]))
             self._is_copy_due = bool(self.config.checkpoint_copy)

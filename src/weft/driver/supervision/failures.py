@@ -1,23 +1,18 @@
-"""Finds the root cause of a failed attempt, and builds the error to report.
-
-Failures are detected in ``attempt``, and ``restarts`` decides what to restart.
-"""
+"""Describes a failed attempt, and builds the error to report. ``restarts`` decides what to restart."""
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from weft.clusters.base import ProcessSnapshot, Session
+from weft.clusters.process_monitor import ProcessMonitor
 from weft.config import HANG, RunFolder
 from weft.driver.supervision.hang_report import Hang
 from weft.driver.supervision.run_log import RunLog
-from weft.driver.temporary_workers import GRACE_S
 from weft.errors import MemberFailed
 from weft.events import Event
-from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
+from weft.resilience.failure_policy import Failure
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 
@@ -39,83 +34,24 @@ class FailedAttempt:
     at_s: float
 
 
-class Failures:
-    """Collects the process failures of one attempt, and determines which of them caused the others.
-
-    If no error explains what happened, it requests stack traces from all processes for a hang report.
-    """
-
-    def __init__(self, session: Session, roles: Mapping[int, str], deadline_s: float) -> None:
-        self.session, self.roles, self.deadline_s = session, roles, deadline_s
-        self.record = FailureRecord()
-        self._first_s = math.inf
-        self._heard: dict[int, tuple[float, int]] = {}  # the time and step of each process's last event
-        self._answers: dict[int, ProcessSnapshot] = {}
-        self._asked = False
-
-    def __bool__(self) -> bool:
-        """Return True if the attempt has failed."""
-        return bool(self.record.failures)
-
-    def hear(self, event: Event, process: int) -> None:
-        if event.kind == "back":
-            self.record.mark_replaced(event.member)
-        self._heard[process] = time.monotonic(), event.step
-
-    def record_answer(self, answer: ProcessSnapshot) -> None:
-        self._answers[answer.member] = answer
-
-    def spares(self, failure: Failure, may_go: bool, came_later: bool) -> bool:
-        """Record a failure, and return True if training can continue without the process. See ``FailureRecord``."""
-        if self.record.spares(failure, may_go, came_later):
-            return True
-        self._first_s = min(self._first_s, time.monotonic())
-        return False
-
-    def request_stacks_if_needed(self) -> None:
-        """Request the stack traces of all processes once, if no error so far explains the failure."""
-        if self and not self._asked and is_unexplained(self._culprit(self.record.failures)):
-            self._asked = True
-            self.session.ask()
-
-    @property
-    def awaits_answers(self) -> bool:
-        return (
-            self._asked
-            and not self._is_late
-            and len(self._answers) < len(self.roles)
-            and is_unexplained(self._culprit(self.record.failures))
+def failed_attempt(monitor: ProcessMonitor) -> FailedAttempt | None:
+    """Describe the failure of the monitor's processes, or return None if they have not failed."""
+    culprit = monitor.root_cause
+    if culprit is None:
+        return None
+    now = time.monotonic()
+    hang = None
+    if culprit.is_unexplained and monitor.snapshots:
+        hang = Hang(
+            missing=culprit,
+            failures=monitor.record.failures,
+            answers=monitor.snapshots,
+            deadline_s=monitor.deadline_s,
+            steps={member: step for member, (_, step) in monitor.last_events.items()},
+            heard_s={member: now - when for member, (when, _) in monitor.last_events.items()},
+            roles=monitor.roles,
         )
-
-    @property
-    def is_explained(self) -> bool:
-        """Whether the attempt has failed, and either the root cause is known or the wait for it has timed out."""
-        if not self:
-            return False
-        return self._is_late or not (self.awaits_answers or self._culprit(self.record.failures).is_secondary)
-
-    @property
-    def _is_late(self) -> bool:
-        return time.monotonic() - self._first_s > GRACE_S
-
-    def _culprit(self, failures: Sequence[Failure]) -> Failure:
-        return root_cause(failures, [m for m, answer in self._answers.items() if answer.is_stopped], self.roles)
-
-    def summary(self, failures: Sequence[Failure]) -> FailedAttempt:
-        first = self._culprit(failures)
-        hang = None
-        if is_unexplained(first) and self._answers:
-            now = time.monotonic()
-            hang = Hang(
-                first,
-                failures,
-                self._answers,
-                self.deadline_s,
-                {member: step for member, (_, step) in self._heard.items()},
-                {member: now - when for member, (when, _) in self._heard.items()},
-                self.roles,
-            )
-        return FailedAttempt(first, failures, hang, min(self._first_s, time.monotonic()))
+    return FailedAttempt(culprit, monitor.record.failures, hang, min(monitor.failed_at, now))
 
 
 def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
@@ -154,14 +90,6 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         traceback="" if first.is_secondary else for_user(first.traceback),
         page="" if hang is None else hang.page(),
     )
-
-
-def is_unexplained(failure: Failure) -> bool:
-    """Return True if ``failure`` does not reveal its root cause.
-
-    This is the case for a lost connection to a peer, a timeout, and mismatched collective calls.
-    """
-    return failure.is_secondary or failure.kind == "Mismatch"
 
 
 def fold(failures: Sequence[Failure]) -> list[str]:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session, StopRequested
+from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import PLAN, Config, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
@@ -16,7 +17,6 @@ from weft.driver.resume_request import resumed_config
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Seat, tell
 from weft.driver.supervision.run_log import RunLog
-from weft.driver.supervision.stopping import Interrupts
 from weft.driver.validation import MAX_PROCESSES, join_address
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
 from weft.report.exporters import Silent

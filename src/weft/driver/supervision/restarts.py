@@ -34,7 +34,7 @@ class RestartLimit:
         self._stalled: list[int] = []
         self._step = -1
 
-    def may_return(self, failure: Failure) -> bool:
+    def can_respawn(self, failure: Failure) -> bool:
         """Return True if the process was killed by a signal and its role is restarted automatically."""
         return bool(failure.signal) and failure.role in self.roles
 
@@ -64,18 +64,18 @@ class ProcessRestarts:
     def __init__(self, session: Session, job: Job, members: Sequence[MemberSpec], limit: RestartLimit) -> None:
         self.session, self.job, self.members, self.limit = session, job, members, limit
         self.checkpoint = job.resume_from  # from which a restarted process loads the shared state
-        self.coming: int | None = None  # the process that was restarted and is not ready yet
+        self.starting: int | None = None  # the process that was restarted and is not ready yet
         self._waiting: list[int] = []
         self._not_before = self._late_at = 0.0
-        self._before = Counter[int]()  # the number of restarts of each process
+        self._incarnations = Counter[int]()  # the number of restarts of each process
 
-    def hear(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if event.kind == "saved":
             self.checkpoint = event.values["path"]
-        elif event.kind == "back" and event.member == self.coming:
-            self.coming = None
+        elif event.kind == "back" and event.member == self.starting:
+            self.starting = None
 
-    def expect(self, failure: Failure, step: int) -> bool:
+    def schedule(self, failure: Failure, step: int) -> bool:
         """Schedule a restart of the failed process, if it qualifies for one.
 
         Returns False if the process qualifies but has failed too often, and True in all other cases.
@@ -83,10 +83,10 @@ class ProcessRestarts:
         member, budget = failure.member, self.limit.budget
         if member >= len(self.members):  # a joined worker is the responsibility of its own launcher
             return True
-        if self.limit.restarts == 0 or not (self.limit.may_return(failure) or member == self.coming):
+        if self.limit.restarts == 0 or not (self.limit.can_respawn(failure) or member == self.starting):
             return True
-        if self.coming == member:
-            self.coming = None
+        if self.starting == member:
+            self.starting = None
         now = time.monotonic()
         self._not_before = now + PAUSE_S * budget.recent(member)
         if not budget.take(member, now, step):
@@ -97,16 +97,16 @@ class ProcessRestarts:
     def start_next(self) -> MemberSpec | None:
         """Restart the next failed process in the queue and return its spec, or return None if none can start yet."""
         now = time.monotonic()
-        if (self.coming is not None and now < self._late_at) or not self._waiting or now < self._not_before:
+        if (self.starting is not None and now < self._late_at) or not self._waiting or now < self._not_before:
             return None
         member = self._waiting.pop(0)
-        self._before[member] += 1
+        self._incarnations[member] += 1
         config = msgspec.structs.replace(self.job.config, faults=[])
         job = msgspec.structs.replace(self.job, config=config, resume_from=self.checkpoint)
         spec = dataclasses.replace(
-            self.members[member], payload=msgspec.to_builtins(job), incarnation=self._before[member]
+            self.members[member], payload=msgspec.to_builtins(job), incarnation=self._incarnations[member]
         )
         if not self.session.respawn_process(spec):
             return None
-        self.coming, self._late_at = member, now + self.job.config.deadline_s
+        self.starting, self._late_at = member, now + self.job.config.deadline_s
         return spec

@@ -8,6 +8,7 @@ import itertools
 import time
 
 from weft.clusters.base import Session
+from weft.clusters.interrupts import Interrupts
 from weft.config import RESULT, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
@@ -20,7 +21,6 @@ from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
-from weft.driver.supervision.stopping import Interrupts, pause_step
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
 from weft.report.exporters import Observer
 
@@ -91,15 +91,14 @@ def train(run: Run, found: NewestCheckpoint | None) -> Run:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
         if number and found and (unsaved := run.prepared.facts.unsaved):
             run.log.tell("warning", text=f"The restart may change the result. {unsaved}")
-        attempt = Attempt(run, number, found, failed.at_s if failed else None)
-        if (failed := attempt.watch()) is not None:
+        attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
+        failed = attempt.supervise()
+        if failed is not None:
             found = prepare_restart(run, failed)
-            continue
-        totals = run.log.totals
-        is_over = totals.step >= (run.pause_at or totals.total_steps) or totals.ended_early or run.interrupts.count
-        if is_over or not attempt.is_restarting:
+        elif attempt.is_restarting and not run.is_over:
+            found = run.saver.newest()
+        else:
             break
-        found = run.saver.newest()
     return run
 
 
@@ -154,3 +153,19 @@ def check_finished(run: Run) -> None:
             cause="it exited before the last step",
         )
     raise Interrupted(f"Stopped at step {step} of {total} and saved a checkpoint. Resume with: {run.resume_command}")
+
+
+def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
+    """Return the step at which to pause the run, or 0 if it should not pause.
+
+    The requested point is rounded to a step at which the pattern can pause without affecting training.
+
+    Args:
+        part: The fraction of the run after which to pause, or None for no pause.
+        done: The number of steps already completed. The pause always comes after this step.
+    """
+    every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.saving.every
+    if part is None or not every:
+        return 0
+    step = every * max(round(part * prepared.total_steps / every), done // every + 1)
+    return step if step < prepared.total_steps else 0

@@ -1,0 +1,250 @@
+"""The event loop over child processes. Tasks, scripts, trials, temporary workers and `weft join` all use it."""
+
+from __future__ import annotations
+
+import logging
+import math
+import signal
+import time
+from collections.abc import Callable, Sequence
+
+from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, ProcessSnapshot, Session, StopRequested
+from weft.clusters.interrupts import Interrupts
+from weft.errors import Interrupted
+from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.1
+GRACE_S = 1.0  # how long to wait for the root cause after secondary failures
+SCRIPT_GRACE_S = 3.0  # how long a script's processes may take to exit after one has failed
+STOP_S = 30.0  # how long a script may take to stop, and how long a task may stay silent beyond its timeout
+
+
+class Polled:
+    """The event that follows each poll, about ten times per second, for the handler's periodic work."""
+
+
+class Stopping:
+    """The event that reports that the user's first signal has been passed on to the processes."""
+
+
+class ProcessMonitor:
+    """Starts a group of processes, and handles their exits, freezes and stop signals until all have exited.
+
+    Args:
+        handle: Receives the processes' messages, output and ``Exited`` events, each ``Failure`` that the group
+            survives, and the events ``Stopping`` and ``Polled``.
+        interrupts: The user's signals. Without it, a signal to another rank raises Interrupted.
+        deadline_s: The timeout of the processes' own communication.
+        silence_s: The time without any message after which the processes are killed.
+        kills_frozen: Whether to kill a process that stays suspended, which then counts as a failure.
+        tolerates: Decides whether the other processes can continue after a failure.
+
+    Attributes:
+        alive: The role of each running process.
+        exits: How each of the other processes has ended.
+        snapshots: The state and stack of each process, if no error explains a failure.
+        last_events: The time and step of each process's last event.
+        failed_at: When the first fatal failure was detected, on the monotonic clock.
+        timed_out: Whether the processes were killed because they stayed silent or did not stop.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        members: Sequence[MemberSpec],
+        handle: Callable[[object], None],
+        *,
+        interrupts: Interrupts | None = None,
+        deadline_s: float = 0.0,
+        silence_s: float = math.inf,
+        kills_frozen: bool = True,
+        tolerates: Callable[[Failure], bool] = lambda failure: False,
+    ) -> None:
+        self.session = session
+        self.members = members
+        self.handle = handle
+        self.interrupts = interrupts
+        self.deadline_s = deadline_s
+        self.silence_s = silence_s
+        self.kills_frozen = kills_frozen
+        self.tolerates = tolerates
+
+        self.roles = {spec.member: spec.role for spec in members}
+        self.alive = dict(self.roles)
+        self.exits: dict[int, Exited] = {}
+        self.record = FailureRecord()
+        self.snapshots: dict[int, ProcessSnapshot] = {}
+        self.last_events: dict[int, tuple[float, int]] = {}
+        self.failed_at = math.inf
+        self.is_stopping = False
+        self.killed = False
+        self.timed_out = False
+
+        self._is_script = members[0].streams is not None
+        self._frozen: set[int] = set()
+        self._has_requested_stacks = False
+        self._last_message_at = time.monotonic()
+        self._kill_at = math.inf
+
+    def run(self, links: Sequence[LinkSpec] = ()) -> Failure | None:
+        """Start the processes and wait for them to exit. Return the root cause if they have failed."""
+        logger.debug("Starting %d process(es) at %s", len(self.members), self.members[0].entry)
+        self.session.start(self.members, links)
+        while self.alive or self._awaits_stacks:
+            for event in self.session.poll(POLL_S):
+                self.dispatch(event)
+            self.handle(Polled())
+            if not self.killed:
+                self._handle_signals()
+                self._handle_failures()
+                self._handle_timeouts()
+        return self.root_cause
+
+    def dispatch(self, event: object) -> None:
+        """Process an event of the session, or of a process that another launcher has started."""
+        match event:
+            case Exited():
+                self._on_exit(event)
+            case Frozen(member) if self.kills_frozen:
+                logger.debug("Killing process %d, because it is frozen", member)
+                self._frozen.add(member)
+                self.session.kill(member)
+            case Frozen(member):
+                logger.debug("Waiting for the frozen process %d, because it would not be restarted", member)
+            case ProcessSnapshot(member):
+                self.snapshots[member] = event
+            case StopRequested(rank):
+                if self.interrupts is None:
+                    raise Interrupted(
+                        f"Stopped before training started (by a signal to rank {rank}). Nothing was lost."
+                    )
+                self.interrupts.count = max(1, self.interrupts.count)
+            case Message(member, data):
+                self._last_message_at = time.monotonic()
+                if "event" in data:
+                    self.last_events[member] = (self._last_message_at, data["event"]["step"])
+                self.handle(event)
+            case _:
+                self.handle(event)
+
+    def add(self, member: int, role: str) -> None:
+        """Supervise a process that has been respawned or has joined."""
+        self.alive[member] = role
+        self.exits.pop(member, None)
+        self._frozen.discard(member)
+        self._last_message_at = time.monotonic()
+
+    # Failures
+
+    def _on_exit(self, exited: Exited) -> None:
+        role = self.alive.pop(exited.member, None)
+        if role is not None:
+            logger.debug("Process %d exited with status %d and signal %d", exited.member, exited.code, exited.signal)
+            self.record_exit(exited, role)
+            self.handle(exited)
+
+    def record_exit(self, exited: Exited, role: str) -> None:
+        """Record how a process ends. A script reports its error before it exits, and only the first report counts."""
+        if exited.member in self.exits:
+            return
+        self.exits[exited.member] = exited
+        # A script's process may die of the forwarded signal while the others are still saving.
+        is_expected = self.killed or (self._is_script and self.is_stopping)
+        if is_expected or not exited.failed:
+            return
+        failure = failure_of(exited, role, is_frozen=exited.member in self._frozen)
+        if self.record.add(failure, is_tolerated=self.tolerates(failure)):
+            logger.debug("Continuing without %s %d: %s", role, failure.member, failure.cause)
+            self.handle(failure)
+        else:
+            self.failed_at = min(self.failed_at, time.monotonic())
+
+    @property
+    def root_cause(self) -> Failure | None:
+        """The fatal failure that caused the others, or None if there is none."""
+        if not self.record.failures:
+            return None
+        stopped = [member for member, snapshot in self.snapshots.items() if snapshot.is_stopped]
+        return root_cause(self.record.failures, stopped, self.roles)
+
+    @property
+    def _awaits_stacks(self) -> bool:
+        cause = self.root_cause
+        if cause is None or self.killed or time.monotonic() - self.failed_at > GRACE_S:
+            return False
+        return cause.is_unexplained and len(self.snapshots) < len(self.roles)
+
+    def _handle_failures(self) -> None:
+        cause = self.root_cause
+        if cause is None:
+            return
+        if cause.is_unexplained and not self._has_requested_stacks:
+            logger.debug("Requesting stack traces, because %s does not explain the failure", cause.kind)
+            self._has_requested_stacks = True
+            self.session.ask()
+
+        if self._is_script:
+            grace_s = math.inf if self.is_stopping else SCRIPT_GRACE_S
+        elif cause.is_secondary or self._awaits_stacks:
+            grace_s = GRACE_S
+        else:
+            grace_s = 0.0
+        if time.monotonic() - self.failed_at >= grace_s:
+            self.kill(f"{cause.role} {cause.member} failed: {cause.cause}")
+
+    # Stopping
+
+    def _handle_signals(self) -> None:
+        if self.interrupts is None or not self.interrupts.count:
+            return
+        if not self.is_stopping:
+            logger.debug("Stopping the processes after signal %d", self.interrupts.signal)
+            self.is_stopping = True
+            self.handle(Stopping())
+            if self._is_script:  # it has no safe points, so it receives the signal itself
+                self.session.signal(self.interrupts.signal or signal.SIGKILL)
+                self.kill_after(STOP_S)
+            else:
+                self.session.request_stop()
+                self._last_message_at = time.monotonic()
+                self.silence_s = self.deadline_s + STOP_S
+        if self.interrupts.count > 1:
+            self.kill("a second signal arrived")
+
+    def _handle_timeouts(self) -> None:
+        if self.alive and time.monotonic() > min(self._kill_at, self._last_message_at + self.silence_s):
+            self.timed_out = True
+            self.kill("they timed out")
+
+    def kill_after(self, timeout_s: float) -> None:
+        """Kill the processes unless they exit within ``timeout_s``."""
+        self._kill_at = min(self._kill_at, time.monotonic() + timeout_s)
+
+    def kill(self, reason: str) -> None:
+        """Kill the remaining processes. Their exits do not count as failures."""
+        if self.alive and not self.killed:
+            logger.debug("Killing processes %s, because %s", sorted(self.alive), reason)
+            self.killed = True
+            self.session.kill()
+            # A joined worker belongs to another launcher, and exits when it loses its connections.
+            self.alive = {member: role for member, role in self.alive.items() if member in self.roles}
+
+
+def failure_of(exited: Exited, role: str, is_frozen: bool = False) -> Failure:
+    error = exited.error or {}
+    return Failure(
+        member=exited.member,
+        role=role,
+        code=exited.code,
+        signal=exited.signal,
+        signal_name=signal.Signals(exited.signal).name if exited.signal else "",
+        kind=error.get("kind", ""),
+        message=error.get("message", ""),
+        traceback=error.get("traceback", ""),
+        blames=tuple(error.get("ranks", ())),
+        is_frozen=is_frozen,
+        host=exited.host,
+        lost=exited.lost,
+    )

@@ -1,0 +1,85 @@
+"""Runs short jobs, such as the preflight step or a benchmark, in temporary worker processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from weft import errors
+from weft.clusters.base import LinkSpec, MemberSpec, Message, Output, Session
+from weft.clusters.process_monitor import ProcessMonitor
+from weft.errors import DeadlineExceeded, MemberFailed, TaskError
+from weft.utils.tracebacks import for_user
+
+SILENCE_S = 30.0  # added to the timeout, which already bounds every wait inside a worker
+
+
+class OutputReceiver(Protocol):
+    def on_output(self, member: int, text: str) -> None: ...
+
+
+def _handler(observer: OutputReceiver, on_message: Callable[[dict[str, Any]], None]) -> Callable[[object], None]:
+    def handle(event: object) -> None:
+        if isinstance(event, Message):
+            on_message(event.data)
+        elif isinstance(event, Output):
+            observer.on_output(event.member, event.text)
+
+    return handle
+
+
+def call(
+    session: Session,
+    observer: OutputReceiver,
+    entry: str,
+    payload: dict[str, Any],
+    doing: str = "in its first step",
+    who: str = "preflight",
+) -> dict[str, Any]:
+    """Run ``entry`` in one temporary worker and return its merged messages. Raise an error if the worker fails.
+
+    There is no timeout, because a model may be slow and the user can interrupt the wait.
+    """
+    reply: dict[str, Any] = {}
+    monitor = ProcessMonitor(session, [MemberSpec(-1, "preflight", entry, payload)], _handler(observer, reply.update))
+    if monitor.run() is None:
+        return reply
+    (failure,) = monitor.record.failures
+    error = monitor.exits[-1].error
+    if error is None:
+        raise MemberFailed(f"The {who} process exited unexpectedly: {failure.cause}", cause=failure.cause)
+    if not hasattr(errors, failure.kind):
+        raise TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
+    if failure.where:
+        error["message"] = f"On {failure.host}: {failure.message}"
+    raise errors.from_wire(error)
+
+
+def call_all(
+    session: Session,
+    observer: OutputReceiver,
+    entry: str,
+    payload: dict[str, Any],
+    links: Sequence[LinkSpec],
+    on_message: Callable[[dict[str, Any]], None],
+    doing: str = "while measuring the link",
+    silence_s: float = SILENCE_S,
+) -> None:
+    """Run ``entry`` in one temporary worker per rank of the first link, and pass their messages to ``on_message``.
+
+    Raises MemberFailed for the worker that caused a failure, and DeadlineExceeded if all workers are silent for
+    ``silence_s`` longer than the link's timeout.
+    """
+    members = [MemberSpec(rank, "worker", entry, payload) for rank in range(links[0].world)]
+    silence_s += links[0].deadline_s
+    monitor = ProcessMonitor(session, members, _handler(observer, on_message), silence_s=silence_s)
+    failure = monitor.run(links)
+    if failure is not None:
+        raise MemberFailed(
+            f"Worker {failure.member}{failure.where} failed {doing}: {failure.cause}",
+            member=failure.member,
+            cause=failure.cause,
+            traceback=for_user(failure.traceback),
+        )
+    if monitor.timed_out:
+        raise DeadlineExceeded(f"The workers did not respond for {silence_s:g} s {doing}.")
