@@ -25,7 +25,6 @@ from torch import Tensor, nn
 import weft
 from weft import Gossip
 from weft.clusters.base import Exited
-from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.local import Local
 from weft.comm.inproc import inproc_endpoints
 from weft.data.sampler import Sampler
@@ -242,9 +241,9 @@ def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: P
     with hosts(3) as three:
 
         class OnHosts(Local):
-            def open(self, preload: Sequence[str]) -> ProcessSession:
+            def open(self, preload: Sequence[str]):
                 session = super().open(preload)
-                session.spread([host.standing for host in three])
+                session.use_namespaces([host.standing for host in three])
                 return session
 
         def plug(state: str) -> None:

@@ -7,10 +7,14 @@ package, ``member`` is a process's ID within the run.
 from __future__ import annotations
 
 import importlib
+import sys
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
 
 from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
@@ -35,8 +39,9 @@ class LinkSpec:
     Attributes:
         nbytes: Bytes of shared memory that each process allocates in the transport.
         host: Address on which this process listens.
-        rendezvous: The group's name in the launcher's store, or "" if one fork server starts the whole group.
+        rendezvous: The group's name in the launcher's store.
         gateway: The socket through which this process reaches that store.
+        is_local: Whether the launcher's own fork server starts the whole group, which then needs no store.
     """
 
     transport: str
@@ -48,6 +53,7 @@ class LinkSpec:
     host: str = "127.0.0.1"
     rendezvous: str = ""
     gateway: str = ""
+    is_local: bool = False
     group: str = WORLD
     aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
     members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
@@ -65,11 +71,16 @@ class LinkSpec:
         """The timeout of each call on this link, in seconds."""
         return NO_TIMEOUT_S if self.aside else self.deadline_s
 
+    @property
+    def member_ids(self) -> tuple[int, ...]:
+        return self.members or tuple(range(self.world))
+
     def rank_of(self, member: int) -> int | None:
         """Return the rank of process ``member``, or None if it is not in this group."""
-        if self.members:
-            return self.members.index(member) if member in self.members else None
-        return member if 0 <= member < self.world else None
+        return self.member_ids.index(member) if member in self.member_ids else None
+
+    def port_of(self, rank: int) -> int:
+        return self.port + rank if self.port else 0
 
 
 @dataclass(frozen=True)
@@ -147,22 +158,23 @@ class ProcessHandle(ABC):
         """Return this process's point-to-point endpoint in ``group``. The group's ``LinkSpec`` must set ``frames``."""
 
 
-@dataclass(frozen=True)
-class Message:
+class _Event(msgspec.Struct, frozen=True, tag_field="event", tag=str.lower):
+    """The base class of a session's events, which fork servers and agents send as they are."""
+
+
+class Message(_Event, frozen=True):
     member: int
     data: dict[str, Any]
 
 
-@dataclass(frozen=True)
-class Output:
+class Output(_Event, frozen=True):
     """Text that a process printed."""
 
     member: int
     text: str
 
 
-@dataclass(frozen=True)
-class Printed:
+class Printed(_Event, frozen=True):
     """Bytes that a process with ``Streams`` wrote to stdout (``stream`` is 1) or stderr (2)."""
 
     member: int
@@ -170,8 +182,7 @@ class Printed:
     data: bytes
 
 
-@dataclass(frozen=True)
-class Exited:
+class Exited(_Event, frozen=True):
     """An event that reports that a process has exited.
 
     Attributes:
@@ -193,9 +204,8 @@ class Exited:
         return self.code != 0 or self.signal != 0 or self.error is not None
 
 
-@dataclass(frozen=True)
-class ProcessSnapshot:
-    """A snapshot of a process, taken by ``Session.ask``.
+class ProcessSnapshot(_Event, frozen=True):
+    """A snapshot of a process, taken by ``Session.request_stacks``.
 
     Attributes:
         state: Kernel state: R (running), S (sleeping), D (waiting for disk), T (stopped) or X (exited). It is empty for
@@ -214,28 +224,34 @@ class ProcessSnapshot:
     began_s: float = 0.0
     ended_s: float | None = None
 
+    @classmethod
+    def take(cls, member: int, pid: int, state: str, stack: str, call: LastCall | None) -> Self:
+        """Build a snapshot on the process's host, whose clock the times in ``call`` refer to."""
+        if call is None:
+            return cls(member, pid, state, stack)
+        now = time.monotonic()
+        ended_s = now - call.ended if call.ended else None
+        return cls(member, pid, state, stack, call, began_s=now - call.began, ended_s=ended_s)
+
     @property
     def is_stopped(self) -> bool:
         """Whether a signal or a debugger has stopped the process."""
         return self.state in ("T", "t")
 
 
-@dataclass(frozen=True)
-class Frozen:
+class Frozen(_Event, frozen=True):
     """A notice that a process has stayed suspended, for example by SIGSTOP, while its parent kept running."""
 
     member: int
 
 
-@dataclass(frozen=True)
-class StopRequested:
+class StopRequested(_Event, frozen=True):
     """A notice that another process of the run received a stop signal."""
 
     rank: int
 
 
-@dataclass(frozen=True)
-class ListenAddresses:
+class ListenAddresses(_Event, frozen=True):
     """The listening addresses of a group that other processes may join later."""
 
     addresses: dict[int, tuple[str, int]]
@@ -248,16 +264,32 @@ class Session(ABC):
     """A connection to a cluster, used to start and stop processes and to receive their events. Not thread-safe.
 
     Under an external launcher such as torchrun, one process drives the run and the others follow its commands. Each
-    process learns its part by calling ``join``. The default implementations are for clusters without an external
-    launcher.
+    process learns its part by calling ``join``. ``AgentSession`` runs all processes, on one host or on several.
+    The default implementations are for the threads of ``InProcessSession``.
     """
 
     launch: str = ""  # ID of the external launch, stable across restarts; empty if there is none
     agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
-    hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, if agents start them
+    is_local: bool = True  # whether the launcher itself starts all processes, so that they can use the run folder
+    hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, after ``place``
+    change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
     apart: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
+
+    def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:
+        """Assign a run's processes to hosts. Return each one's host name, unless all are here, and any warnings."""
+        self.hosts = (tuple(range(workers)),)
+        return [], []
+
+    @property
+    def capacity(self) -> int:
+        """The number of workers that the connected hosts can run."""
+        return sys.maxsize
+
+    @property
+    def is_first_worker_here(self) -> bool:
+        return True
 
     @property
     def spans_hosts(self) -> bool:
@@ -318,7 +350,7 @@ class Session(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def ask(self) -> None:
+    def request_stacks(self) -> None:
         """Request the state and stack trace of every process from the last ``start`` call, even if it has exited.
 
         ``poll`` then returns a ``ProcessSnapshot`` for each process whose host is reachable. The processes keep

@@ -1,4 +1,4 @@
-"""The launcher's client for a fork server, which starts, signals and stops processes and relays their events."""
+"""An agent's connection to its fork server."""
 
 from __future__ import annotations
 
@@ -14,34 +14,19 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import Any
 
-import msgspec
 import psutil
 
-from weft.clusters.base import (
-    Exited,
-    Frozen,
-    LinkSpec,
-    ListenAddresses,
-    MemberSpec,
-    Message,
-    Output,
-    Printed,
-    ProcessSnapshot,
-    Session,
-    SessionEvent,
-)
-from weft.clusters.fork_server import BARE, STOP, encode_start
+from weft.clusters.fork_server import BARE
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.clusters.network_namespace import NetworkNamespace
-from weft.errors import MemberFailed, from_wire
+from weft.errors import MemberFailed
 from weft.utils.run_origin import HASH_SEED, ProcessEnvironment, hash_seed_for
 
 CLOSE_S = 1.0
 REST_S = 10.0  # the server replies only after its imports, which a new server would have to repeat
 
 
-class ProcessSession(Session):
-    """A session backed by one fork server.
+class ForkServerClient:
+    """Starts a fork server, sends it commands and receives its messages.
 
     Args:
         preload: The modules to import besides torch, or None for a bare server, which runs users' scripts.
@@ -97,49 +82,24 @@ class ProcessSession(Session):
             )
         ]
 
-    def spread(self, standings: Sequence[NetworkNamespace]) -> None:
-        """Place future processes in the given network namespaces, round-robin. An empty sequence turns this off."""
-        self.send({"do": "spread", "standings": msgspec.to_builtins(standings)})
-        self.apart = bool(standings)
-
     @property
     def pid(self) -> int:
         return self._process.pid
 
-    def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
-        self.send(encode_start(members, links))
-
-    def respawn_process(self, member: MemberSpec) -> bool:
-        self.send(encode_start([member], ()) | {"do": "start again"})
-        return True
-
-    def request_stop(self) -> None:
-        self.signal(STOP)
-
-    def signal(self, number: int) -> None:
-        self.send({"do": "signal", "signal": int(number)})
-
-    def ask(self) -> None:
-        self.send({"do": "ask"})
-
-    def kill(self, member: int | None = None) -> None:
-        self.send({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
-
-    def poll(self, timeout_s: float) -> list[SessionEvent]:
-        return [translate(message) for message in self.messages(timeout_s)]
-
     def fileno(self) -> int:
         return self._pipe.fileno()
 
-    def messages(self, timeout_s: float = 0.0) -> list[dict[str, Any]]:
-        """Return the fork server's pending messages as they are, waiting up to ``timeout_s`` for the first."""
+    def messages(self) -> list[dict[str, Any]]:
+        """Return the fork server's pending messages without waiting."""
         try:
-            return self._pipe.read() if self._pipe.ready(timeout_s) else []
+            return self._pipe.read() if self._pipe.ready(0) else []
         except Closed:
             raise self._gone() from None
 
     def close(self) -> None:
         """Kill the fork server's process group, including any processes that workers started."""
+        if self.fileno() < 0:
+            return
         self._pipe.close()  # makes the fork server kill its children, clean up and exit
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_S)
@@ -154,15 +114,14 @@ class ProcessSession(Session):
         self.abort()
         self._process.wait()
 
-    def rest(self) -> bool:
+    def reset(self) -> bool:
         """Reset the fork server for another run. Return False if it cannot be reused and must be closed."""
         try:
-            self.spread(())
-            self.send({"do": "rest"})
+            self.send({"do": "reset"})
             until = time.monotonic() + REST_S
             while (left := until - time.monotonic()) > 0 and self._pipe.ready(left):
                 for message in self._pipe.read():  # other events belong to the previous run
-                    if message["event"] == "rests":
+                    if message["event"] == "reset":
                         return not message["members"] and not self._started_by_members()
         except (Closed, MemberFailed):
             pass
@@ -227,26 +186,6 @@ def session_of(pid: int) -> int:
         return os.getsid(pid)
     except (ProcessLookupError, PermissionError):
         return 0
-
-
-def translate(message: dict[str, Any]) -> SessionEvent:
-    """Convert a fork server message to an event, or raise the error that it reports for a rejected command."""
-    kind = message["event"]
-    if kind == "message":
-        return Message(message["member"], message["data"])
-    if kind == "output":
-        return Output(message["member"], message["text"])
-    if kind == "printed":
-        return Printed(message["member"], message["stream"], message["data"])
-    if kind == "frozen":
-        return Frozen(message["member"])
-    if kind == "asked":
-        return msgspec.convert({"member": message["member"]} | message["data"], ProcessSnapshot)
-    if kind == "listens":
-        return ListenAddresses({int(member): (host, port) for member, (host, port) in message["addresses"].items()})
-    if kind == "refused":
-        raise from_wire(message["error"])
-    return Exited(message["member"], message["code"], message["signal"], message["error"])
 
 
 @cache

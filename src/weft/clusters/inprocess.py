@@ -16,6 +16,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from weft.clusters.base import (
@@ -30,10 +31,11 @@ from weft.clusters.base import (
     SessionEvent,
     resolve,
 )
+from weft.clusters.links import open_link
 from weft.comm.endpoint import Endpoint
 from weft.comm.flight_recorder import LastCall
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.link import WORLD, Link, SoloLink
+from weft.comm.link import WORLD, Link
 from weft.errors import CommError, Incompatible, to_wire
 from weft.utils.run_origin import HASH_SEED, ProcessEnvironment
 
@@ -77,26 +79,26 @@ class Baton:
     def __init__(self) -> None:
         self.holder: int | None = None  # the holder's process ID
         self._lock = FairLock()
-        self._kept = threading.local()
+        self._local = threading.local()
 
     def begin(self, member: int) -> None:
         """Register the current thread as ``member`` and acquire the baton. Each thread calls this first."""
-        self._kept.member = member
+        self._local.member = member
         self.acquire()
 
     def acquire(self, *, timeout: float = -1) -> bool:
         """Acquire the baton. Return False after ``timeout`` seconds, or wait indefinitely if it is negative."""
-        self._kept.holds = self._lock.acquire(timeout=timeout)
-        if self._kept.holds:
-            self.holder = self._kept.member
-            if (state := getattr(self._kept, "state", None)) is not None:
+        self._local.holds = self._lock.acquire(timeout=timeout)
+        if self._local.holds:
+            self.holder = self._local.member
+            if (state := getattr(self._local, "state", None)) is not None:
                 _set_random_state(state)
-        return bool(self._kept.holds)
+        return bool(self._local.holds)
 
     def release(self) -> None:
-        if self._kept.holds:
-            self._kept.state = _random_state()
-            self._kept.holds = False
+        if self._local.holds:
+            self._local.state = _random_state()
+            self._local.holds = False
             self._lock.release()
 
 
@@ -190,7 +192,7 @@ class InProcessSession(Session):
             own = {link.group: ends[rank] for link, ends in made if (rank := link.rank_of(spec.member)) is not None}
             self._links.append(own)
             thread = threading.Thread(
-                target=self._live, args=(spec, own, baton), name=f"{spec.role} {spec.member}", daemon=True
+                target=self._run_thread, args=(spec, own, baton), name=f"{spec.role} {spec.member}", daemon=True
             )
             self._threads.append(thread)
             self._members[spec.member] = thread
@@ -199,17 +201,14 @@ class InProcessSession(Session):
 
     @staticmethod
     def _make_links(spec: LinkSpec, baton: Baton) -> Sequence[Link | Endpoint]:
-        if spec.transport == "none":
-            return [SoloLink()]
-        from weft.comm.collectives import RingLink
-
         endpoints = inproc_endpoints(spec.world, baton=baton, deadline_s=spec.deadline_s)
-        if spec.frames:
+        if spec.frames and spec.transport != "none":
             return endpoints
-        chosen: dict[str, Any] = {"collective": spec.collective, "speed": spec.speed}
-        return [RingLink(e, e.member, spec.world, "inproc", spec.deadline_s, **chosen) for e in endpoints]
+        # Threads address each other by rank. They cannot be killed, so every call has a timeout.
+        spec = replace(spec, members=(), aside=False)
+        return [open_link(spec, rank, shared=endpoint) for rank, endpoint in enumerate(endpoints)]
 
-    def _live(self, spec: MemberSpec, links: Mapping[str, Link | Endpoint], baton: Baton) -> None:
+    def _run_thread(self, spec: MemberSpec, links: Mapping[str, Link | Endpoint], baton: Baton) -> None:
         error: dict[str, Any] | None = None
         baton.begin(spec.member)
         try:
@@ -226,17 +225,14 @@ class InProcessSession(Session):
     def request_stop(self) -> None:
         self.stop.set()
 
-    def ask(self) -> None:
+    def request_stacks(self) -> None:
         frames = sys._current_frames()
         for member, thread in self._members.items():
             frame = frames.get(thread.ident or 0)
             stack = traceback.extract_stack(frame) if frame is not None else []
             lines = [f'  File "{f.filename}", line {f.lineno} in {f.name}\n' for f in reversed(stack)]
-            call, now = self.calls.get(member), time.monotonic()
-            began_s = now - call.began if call is not None else 0.0
-            ended_s = now - call.ended if call is not None and call.ended else None
             state = "" if thread.is_alive() else "X"
-            self.events.put(ProcessSnapshot(member, os.getpid(), state, "".join(lines), call, began_s, ended_s))
+            self.events.put(ProcessSnapshot.take(member, os.getpid(), state, "".join(lines), self.calls.get(member)))
 
     def kill(self, member: int | None = None) -> None:
         """Make every thread's communication fail, because threads cannot be killed.
@@ -252,7 +248,7 @@ class InProcessSession(Session):
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         if time.monotonic() > self._give_up_at:
-            self._give_up()
+            self._abandon_threads()
         try:
             found = [self.events.get(timeout=timeout_s)]
         except queue.Empty:
@@ -261,7 +257,7 @@ class InProcessSession(Session):
             found.append(self.events.get_nowait())
         return found
 
-    def _give_up(self) -> None:
+    def _abandon_threads(self) -> None:
         self._give_up_at = math.inf
         for member, thread in self._members.items():
             if self._running.pop(thread, None) is not None:

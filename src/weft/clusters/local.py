@@ -8,8 +8,9 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from weft.clusters.agents.session import LocalSession
 from weft.clusters.base import Cluster
-from weft.clusters.fork_server_client import ProcessSession, spawner_thread
+from weft.clusters.fork_server_client import ForkServerClient, spawner_thread
 from weft.cost import HIERARCHICAL
 from weft.errors import ConfigError, Incompatible
 
@@ -23,9 +24,9 @@ class Local(Cluster):
 
     name = "local"
 
-    def open(self, preload: Sequence[str]) -> ProcessSession:
+    def open(self, preload: Sequence[str]) -> LocalSession:
         pools = [pool for pool in POOLS if pool.owner == os.getpid()]  # a forked child must not use its parent's pools
-        return pools[-1].take(preload) if pools else ProcessSession(preload)
+        return LocalSession(pools[-1].acquire(preload) if pools else ForkServerClient(preload))
 
     def check(self, transport: str) -> None:
         if transport == "inproc":
@@ -109,51 +110,51 @@ class ForkServerPool:
 
     def __init__(self, preload: Sequence[str]) -> None:
         self.preload, self.owner = preload, os.getpid()
-        self.idle: list[WarmSession] = []
-        self._room, self._lock = MOST_IDLE, threading.Lock()
+        self.idle: list[PooledForkServer] = []
+        self._max_idle, self._lock = MOST_IDLE, threading.Lock()
 
-    def take(self, preload: Sequence[str]) -> ProcessSession:
+    def acquire(self, preload: Sequence[str]) -> ForkServerClient:
         preload = [*preload, *self.preload]
-        while session := self._pop():
-            if session.started_in == surroundings() and session.wake(preload):
-                session.lent = True
-                return session
-            session.end()
-        return WarmSession(preload, self)
+        while server := self._pop():
+            if server.started_in == surroundings() and server.wake(preload):
+                server.is_acquired = True
+                return server
+            server.end()
+        return PooledForkServer(preload, self)
 
-    def _pop(self) -> WarmSession | None:
+    def _pop(self) -> PooledForkServer | None:
         with self._lock:
             return self.idle.pop() if self.idle else None
 
-    def give_back(self, session: WarmSession) -> None:
-        if len(self.idle) < self._room and session.rest():
+    def release(self, server: PooledForkServer) -> None:
+        if len(self.idle) < self._max_idle and server.reset():
             with self._lock:
-                if len(self.idle) < self._room:
-                    self.idle.append(session)
+                if len(self.idle) < self._max_idle:
+                    self.idle.append(server)
                     return
-        session.end()
+        server.end()
 
     def close(self) -> None:
         """Stop the idle fork servers. Runs in progress are not affected."""
-        self._room = 0
-        while session := self._pop():
-            session.end()
+        self._max_idle = 0
+        while server := self._pop():
+            server.end()
 
 
-class WarmSession(ProcessSession):
-    """A session that returns its fork server to the pool when it is closed."""
+class PooledForkServer(ForkServerClient):
+    """A fork server that returns to the pool when it is closed."""
 
     def __init__(self, preload: Sequence[str], pool: ForkServerPool) -> None:
-        self.pool, self.started_in, self.lent = pool, surroundings(), True
+        self.pool, self.started_in, self.is_acquired = pool, surroundings(), True
         super().__init__(preload)
 
     def _spawn(self, hash_seed: int) -> None:
         spawner_thread(os.getpid()).submit(super()._spawn, hash_seed).result()
 
     def close(self) -> None:
-        if self.lent:
-            self.lent = False
-            self.pool.give_back(self)
+        if self.is_acquired:
+            self.is_acquired = False
+            self.pool.release(self)
 
     def end(self) -> None:
         super().close()

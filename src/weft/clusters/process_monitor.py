@@ -183,7 +183,7 @@ class ProcessMonitor:
         if cause.is_unexplained and not self._has_requested_stacks:
             logger.debug("Requesting stack traces, because %s does not explain the failure", cause.kind)
             self._has_requested_stacks = True
-            self.session.ask()
+            self.session.request_stacks()
 
         if self._is_script:
             grace_s = math.inf if self.is_stopping else SCRIPT_GRACE_S

@@ -24,10 +24,10 @@ import msgspec
 
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
-from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.session import AgentSession, LocalSession, Node
 from weft.clusters.base import Cluster, ProcessHandle, Session
 from weft.clusters.channel import Channel, Inbox, silence_for
-from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.launchers import MARK, PLAIN, ancestor_id, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Pipe
 from weft.clusters.temporary_workers import call
@@ -132,7 +132,7 @@ class Leader(AgentSession):
         self._requests: dict[int, dict[str, str]] = {}
         self._strangers: list[Channel] = []
         self._is_gathering = True
-        self.local.fileno()  # start the fork server now, so that it imports torch in the meantime
+        self.fork_server.fileno()  # start the fork server now, so that it imports torch in the meantime
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         place, address = self.launched.place, self.launched.address
@@ -225,14 +225,14 @@ class Leader(AgentSession):
                 node.channel.wait_until_lost(until - time.monotonic())
 
 
-class Follower(ProcessSession):
+class Follower(LocalSession):
     """The session of a rank other than 0, which only acts as an agent."""
 
     def __init__(self, place: TorchrunEnv, preload: Sequence[str]) -> None:
         self.launched = Launched(place)
-        super().__init__(preload, network_interfaces.nccl_variables(self.launched.address))
+        super().__init__(ForkServerClient(preload, network_interfaces.nccl_variables(self.launched.address)))
         self.launch, self.agents = self.launched.name, agents()
-        self._agent: RemoteAgent | None = None
+        self._remote_agent: RemoteAgent | None = None
 
     def join(self, request: Mapping[str, str], config: Config) -> bool:
         self.launched.check_network(config)
@@ -267,20 +267,22 @@ class Follower(ProcessSession):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         pipe = Pipe(secured(sock, config.key, server_side=False))
         channel = Channel(pipe, Inbox(), lambda *_: None, silence_for(config.deadline_s))
-        agent = RemoteAgent(self, channel, hello.address, config.key and os.path.abspath(config.key), task=None)
+        agent = RemoteAgent(
+            self.fork_server, channel, hello.address, config.key and os.path.abspath(config.key), task=None
+        )
         try:
             if not channel.call("hello", **msgspec.to_builtins(hello)):
                 raise CommError("the process at that address did not admit it")
         except BaseException:
             agent.close()
             raise
-        self._agent = agent
+        self._remote_agent = agent
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
-        assert self._agent is not None
-        self._agent.task = task if task["name"] else None
-        with self._agent:
-            outcome = self._agent.serve(stop_asked)
+        assert self._remote_agent is not None
+        self._remote_agent.task = task if task["name"] else None
+        with self._remote_agent:
+            outcome = self._remote_agent.serve(stop_asked)
         if "error" in outcome:
             error = from_wire(outcome["error"])
             error.already_reported = True

@@ -79,7 +79,7 @@ class ScriptTrials(Trials):
             self.session = stack.enter_context(open_session(self.script, self.hosts))
             if isinstance(self.place, ShapedNetwork):
                 made = stack.enter_context(virtual_hosts.hosts(self.asked.workers, self.place.rate))
-                self.session.local.spread([host.standing for host in made])
+                self.session.use_namespaces([host.standing for host in made])
             yield
 
     def _spec(self, entry: Entry) -> spec.ScriptSpec:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Self
 
-from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.virtual_hosts import UNITS, bits_per_s, hosts, why_not
 from weft.comparison.local import ThisMachine
 from weft.config import Config
@@ -79,8 +79,8 @@ class ShapedNetwork(ThisMachine):
             made = stack.enter_context(hosts(self.workers, self.rate))
             super().__enter__()
             stack.callback(super().__exit__)
-            assert isinstance(self.session, ProcessSession)
-            self.session.spread([host.standing for host in made])
+            assert isinstance(self.session, AgentSession)
+            self.session.use_namespaces([host.standing for host in made])
             self._hosts = stack.pop_all()
         return self
 

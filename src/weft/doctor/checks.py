@@ -18,7 +18,6 @@ import msgspec
 from weft.clusters import PRELOAD
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import LinkSpec
-from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.host_list import format_hosts, parse_hosts
 from weft.clusters.local import Local
 from weft.clusters.ssh import Hosts
@@ -112,7 +111,7 @@ class Examiner(Observer):
         self.timeout_s, self.on_begin = timeout_s, on_begin
         self.host = next(iter(hosts)) if len(hosts) == 1 else ""
         self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts))
-        self._session: ProcessSession | AgentSession | None = None
+        self._session: AgentSession | None = None
         self._printed: dict[int, str] = {}  # in the current check, by process
 
     # -- running a check
@@ -167,13 +166,12 @@ class Examiner(Observer):
     def on_output(self, member: int, text: str) -> None:
         self._printed[member] = self._printed.get(member, "") + text
 
-    def session(self, workers: int = 1) -> ProcessSession | AgentSession:
+    def session(self, workers: int = 1) -> AgentSession:
         if self._session is None:
             self._session = Hosts().open(PRELOAD) if self.hosts else Local().open(PRELOAD)
             self._session.join({}, self.config)
-        if isinstance(self._session, AgentSession):
             self._session.keeps_copy = False
-            self._session.place(workers)
+        self._session.place(workers)
         return self._session
 
     def close(self) -> None:

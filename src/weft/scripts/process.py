@@ -21,7 +21,7 @@ from weft.scripts.spec import Request, ScriptSpec, say
 from weft.utils.tracebacks import is_own
 
 if TYPE_CHECKING:
-    from weft.clusters.fork_server import ForkedProcessHandle
+    from weft.clusters.forked_process import ForkedProcessHandle
 
 #: Errors of torch.distributed that are only the effect of another rank's failure.
 SECONDARY = {

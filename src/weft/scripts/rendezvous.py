@@ -13,13 +13,15 @@ from typing import Any
 import torch
 
 from weft.clusters import under_torchrun
+from weft.clusters.base import LinkSpec
 from weft.clusters.launchers import torchrun_variables
+from weft.clusters.links import open_link
 from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.flight_recorder import recorder
-from weft.comm.hierarchical import Store, join_by_store, join_hosts, meet_in_memory, torch_store_by_store
+from weft.comm.hierarchical import Store
 from weft.comm.link import Link, SoloLink, timeout_error
 from weft.comm.shm import supported
-from weft.comm.torch_distributed import TorchDistLink, connect_store
+from weft.comm.torch_distributed import connect_store
 from weft.errors import ConfigError
 from weft.scripts.process import Process
 
@@ -115,29 +117,32 @@ class Rendezvous:
         if self.world == 1:
             return SoloLink()
         number = next(_links)
-        link = self._join(Prefixed(self._store, str(number)), device, nbytes, messages)
+        spec = LinkSpec(
+            self._choose_transport(device, messages),
+            world=self.world,
+            deadline_s=self.deadline_s,
+            nbytes=nbytes,
+            host=self.address,
+            hosts=tuple(map(tuple, self.hosts)),
+            key=self.key,
+        )
+        link = open_link(spec, self.rank, Prefixed(self._store, str(number)))
         if self.process.spec is not None and self.process.spec.bytes_per_s:
             link.pace(self.process.spec.bytes_per_s)
         if self.process.seat is not None:
             link.traffic.on_call = recorder(f"link {number}", self.process.seat.note, lambda: self.step() + 1)
         return link
 
-    def _join(self, store: Store, device: torch.device, nbytes: int, messages: bool) -> Link:
-        rank, ranks, deadline_s = self.rank, range(self.world), self.deadline_s
+    def _choose_transport(self, device: torch.device, messages: bool) -> str:
         if device.type == "cuda":
             if len(self.hosts) > 1 and not self.insecure:
                 raise ConfigError(
                     "NCCL's traffic between hosts is not encrypted. If you trust the network, add --insecure."
                 )
-            own = torch_store_by_store(rank, 0, store, self.address, deadline_s)
-            return TorchDistLink(rank, self.world, "nccl", store=own, deadline_s=deadline_s, host=self.address)
+            return "nccl"
         if messages or supported() is not None or len(self.hosts) == self.world:
-            return join_by_store(rank, ranks, store, address=self.address, deadline_s=deadline_s, key=self.key)
-        if len(self.hosts) == 1:
-            return meet_in_memory(rank, ranks, store, nbytes, deadline_s, ranks)
-        return join_hosts(
-            rank, self.hosts, store, address=self.address, nbytes=nbytes, deadline_s=deadline_s, key=self.key
-        )
+            return "tcp"
+        return "shm" if len(self.hosts) == 1 else "hierarchical"
 
     def own_device(self) -> torch.device:
         """Return this worker's GPU and make it the current device, or return the CPU if there are too few GPUs."""

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.session import AgentSession, LocalSession
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
+from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import Polled, ProcessMonitor
 from weft.clusters.ssh import SshSession
@@ -43,14 +44,12 @@ class OutputSinks(NamedTuple):
 @contextlib.contextmanager
 def open_session(spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False) -> Iterator[AgentSession]:
     """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
-    with SshSession(None) if hosts else AgentSession(None) as session:
-        session.shares_stdin = shares_stdin
+    with SshSession(None) if hosts else LocalSession(ForkServerClient(None, shares_stdin=shares_stdin)) as session:
         if hosts:
+            session.shares_stdin = shares_stdin
             deadline_s = spec.request.deadline_s or DEADLINE_S
             task = TaskRef(name="script", target=spec.target)
             session.join({}, Config(task=task, pattern="", hosts=hosts, deadline_s=min(deadline_s, RETURN_S)))
-        else:
-            session.add_own_agent(Node(0, 0, "this machine", spec.workers), "127.0.0.1", "")
         yield session
 
 

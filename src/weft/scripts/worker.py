@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from weft.clusters.fork_server import ForkedProcessHandle
+from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
 from weft.machine.resource_limits import usable_cores
 from weft.scripts.equivalence.file_guard import FileGuard

@@ -11,8 +11,9 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from weft.clusters import PRELOAD
+from weft.clusters.agents.session import LocalSession
 from weft.clusters.base import Session
-from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.local import Local
 from weft.config import PLAN, Config, RunFolder
@@ -41,7 +42,7 @@ class Runner:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "trials")
         self.call = self._thread.submit  # for work that starts its own processes
-        self._session: ProcessSession | None = None
+        self._session: LocalSession | None = None
         self.gpus: tuple[str, ...] = ()
 
     def submit(self, work: Callable[[Session], T], gpus: tuple[str, ...] = ()) -> Future[T]:
@@ -52,11 +53,13 @@ class Runner:
         """
         return self._thread.submit(lambda: work(self._open(gpus)))
 
-    def _open(self, gpus: tuple[str, ...]) -> ProcessSession:
+    def _open(self, gpus: tuple[str, ...]) -> LocalSession:
         session = self._session
-        if session is None or gpus != self.gpus or not (session.rest() and session.wake(PRELOAD)):
+        if session is None or gpus != self.gpus or not session.reuse(PRELOAD):
             self._close_session()
-            session = ProcessSession(PRELOAD, {VISIBLE: ",".join(gpus)}) if gpus else Local().open(PRELOAD)
+            session = (
+                LocalSession(ForkServerClient(PRELOAD, {VISIBLE: ",".join(gpus)})) if gpus else Local().open(PRELOAD)
+            )
         self._session, self.gpus = session, gpus
         return session
 

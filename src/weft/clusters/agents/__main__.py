@@ -15,7 +15,7 @@ from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.versions import GREETING, digest_of, versions
 from weft.clusters.channel import Channel, Inbox, StandardStreams
-from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import Stream, key_in_memory
 from weft.errors import ConfigError, MemberFailed
@@ -52,8 +52,10 @@ def main() -> None:
     with (
         contextlib.suppress(MemberFailed),  # the launcher closes the connection when it is done
         key_in_memory(given["key"]) as key,
-        ProcessSession(given["preload"], network_interfaces.nccl_variables(given["address"])) as workers,
-        RemoteAgent(workers, channel, given["address"], key, task=None) as agent,
+        contextlib.closing(
+            ForkServerClient(given["preload"], network_interfaces.nccl_variables(given["address"]))
+        ) as fork_server,
+        RemoteAgent(fork_server, channel, given["address"], key, task=None) as agent,
     ):
         agent.serve(lambda: False)
 

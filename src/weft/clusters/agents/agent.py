@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import tempfile
 from collections.abc import Callable
@@ -15,13 +16,15 @@ import msgspec
 from weft.clusters.agents.kept_copy import KeptCopy, discard_copy, path_of_copy
 from weft.clusters.agents.remote_storage import send_file
 from weft.clusters.channel import Channel
-from weft.clusters.fork_server_client import ProcessSession, here
+from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
 from weft.config import DATA, SPANS
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
+
+logger = logging.getLogger(__name__)
 
 WAKE_S = 0.5  # the interval at which an agent checks for a stop signal
 
@@ -35,15 +38,18 @@ class Agent(contextlib.ExitStack):
         key: The path of the run's key file on this host, if there is one.
     """
 
-    def __init__(self, workers: ProcessSession, call: Call, address: str, key: str) -> None:
+    def __init__(self, fork_server: ForkServerClient, call: Call, address: str, key: str) -> None:
         super().__init__()
-        self.workers, self.call, self.address, self.key = workers, call, address, key
+        self.fork_server, self.call, self.address, self.key = fork_server, call, address, key
         self.gateway = self.enter_context(contextlib.closing(Gateway(call)))
 
-    def obey(self, command: dict[str, Any]) -> None:
+    def execute(self, command: dict[str, Any]) -> None:
         for link in command.get("links", ()):
-            link.update(host=self.address, key=self.key, gateway=self.gateway.name)
-        self.workers.send(command)
+            link["gateway"] = self.gateway.name
+            if not link["is_local"]:
+                link.update(host=self.address, key=self.key)
+        logger.debug("The agent at %s executes %r", self.address, command["do"])
+        self.fork_server.send(command)
 
 
 class RemoteAgent(Agent):
@@ -54,9 +60,9 @@ class RemoteAgent(Agent):
     """
 
     def __init__(
-        self, workers: ProcessSession, channel: Channel, address: str, key: str, task: dict[str, Any] | None
+        self, fork_server: ForkServerClient, channel: Channel, address: str, key: str, task: dict[str, Any] | None
     ) -> None:
-        super().__init__(workers, channel.call, address, key)
+        super().__init__(fork_server, channel.call, address, key)
         self.channel, self.task = channel, task
         self.copy: KeptCopy | None = None
         self._source = b""  # of the launcher's task file
@@ -72,20 +78,26 @@ class RemoteAgent(Agent):
         return Path(self.enter_context(tempfile.TemporaryDirectory(prefix="weft-agent-")))
 
     def serve(self, stop_asked: Callable[[], bool]) -> dict[str, Any]:
-        """Obey the launcher until it sends the run's outcome, and return that. Raise MemberFailed if it is lost."""
+        """Execute the launcher's commands until it sends the run's outcome, and return that.
+
+        Raises:
+            MemberFailed: If the launcher is lost.
+        """
         has_asked = False
         while True:
-            wait_ready([self.workers.fileno(), self.channel.inbox.fileno()], WAKE_S)
+            wait_ready([self.fork_server.fileno(), self.channel.inbox.fileno()], WAKE_S)
             if stop_asked() and not has_asked:
                 has_asked = True
+                logger.debug("Asking the launcher to stop, because this agent received a signal")
                 self.channel.send({"event": "stop"})
-            for message in self.workers.messages():
+            for message in self.fork_server.messages():
                 if message["event"] == "exited":
                     self._send_spans(message["member"])
                 self.channel.send(message)
             for _, command in self.channel.inbox.take():
                 if command is None:
-                    self.workers.abort()
+                    logger.debug("Killing this agent's processes, because the launcher is lost")
+                    self.fork_server.abort()
                     raise MemberFailed(
                         f"Stopping, because the first host, which coordinates the run, is lost ({self.channel.lost}). "
                         f"{self._advice or 'Check its output for the cause.'}",
@@ -93,16 +105,16 @@ class RemoteAgent(Agent):
                     )
                 if command["do"] == "end":
                     return dict(command["outcome"])
-                self.obey(command)
+                self.execute(command)
 
-    def obey(self, command: dict[str, Any]) -> None:
+    def execute(self, command: dict[str, Any]) -> None:
         if command["do"] == "advice":
             self._advice = escape_controls(command["text"])
-        elif command["do"] == "surround":
+        elif command["do"] == "environment":
             wanted = msgspec.convert(command["wanted"], ProcessEnvironment)
             if command["here"] not in ("", here()):  # the user started this agent in another directory, so keep it
                 wanted = msgspec.structs.replace(wanted, folder="")
-            for note in self.workers.restore_environment(wanted):
+            for note in self.fork_server.restore_environment(wanted):
                 print(escape_controls(note), file=sys.stderr)
         else:
             self._source = command.pop("source", self._source)
@@ -110,7 +122,7 @@ class RemoteAgent(Agent):
                 (self.scratch / DATA).write_bytes(indexes)
             for member in command.get("members", ()):
                 self._localize(member["payload"])
-            super().obey(command)
+            super().execute(command)
 
     def _localize(self, payload: dict[str, Any]) -> None:
         payload["config"]["task"] = self._task_for(payload["config"]["task"], lambda: self.scratch)

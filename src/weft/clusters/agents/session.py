@@ -1,12 +1,14 @@
-"""The launcher's session with the agents of a run. The driver uses it like a session on one host."""
+"""The launcher's session with the agents of a run. A run on one host has one agent, which is part of the launcher."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import itertools
+import logging
 import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,12 +23,15 @@ from weft.clusters.agents.agent import Agent
 from weft.clusters.agents.remote_storage import StorageServer
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
 from weft.clusters.channel import Channel, Inbox
-from weft.clusters.fork_server import STOP, encode_start
-from weft.clusters.fork_server_client import ProcessSession, here, translate
+from weft.clusters.fork_server_client import ForkServerClient, here
+from weft.clusters.forked_process import STOP
+from weft.clusters.network_namespace import NetworkNamespace
 from weft.config import DATA, RunFolder
 from weft.errors import CommError, MemberFailed, from_wire
 from weft.machine.descriptors import wait_ready
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
@@ -40,7 +45,7 @@ class Node:
         slots: The number of workers that the agent can run.
         channel: The connection to the agent, or None if it is part of the launcher.
         running: The processes that the agent has started and that have not exited.
-        is_on_trial: Whether it joined a run in progress and has not trained yet. An error there only drops the host.
+        is_on_probation: Whether it joined late and has not trained yet. An error there only drops the host.
     """
 
     rank: int
@@ -49,7 +54,7 @@ class Node:
     slots: int
     channel: Channel | None = None
     running: set[int] = field(default_factory=set)
-    is_on_trial: bool = False
+    is_on_probation: bool = False
 
 
 class AgentSession(Session):
@@ -57,43 +62,47 @@ class AgentSession(Session):
 
     Attributes:
         nodes: The agents that are connected, in order of rank.
-        change: What has happened to the agents since ``place`` was last called, or "" if nothing has.
         shares_stdin: Whether process 0 reads the launcher's standard input, if it runs on this machine.
         keeps_copy: Whether another host keeps a copy of each run.
     """
 
+    is_local = False
     shares_stdin = False
     keeps_copy = True
     _is_aborted = False
 
-    def __init__(self, preload: Sequence[str] | None, env: Mapping[str, str] | None = None) -> None:
+    def __init__(self, preload: Sequence[str] | None = None, env: Mapping[str, str] | None = None) -> None:
         self.nodes: list[Node] = []
-        self.change, self.inbox = "", Inbox[tuple[Any, Any]]()
+        self.inbox = Inbox[tuple[Any, Any]]()
         self.hash_seed = hash_seed_for(os.environ)
         self.cleanup = contextlib.ExitStack()
         self.cleanup.callback(self.inbox.close)
         self._preload, self._env = preload, env
         self._agent: Agent | None = None
-        self._where: list[Node] = []  # by process ID
+        self._placement: list[Node] = []  # by process ID
         self._started: list[Node] = []
         self._lost: list[SessionEvent] = []
         self._storage: StorageServer | None = None
         self._store, self._changed = dict[str, str](), threading.Condition()
         self._starts = itertools.count()
-        self._standing: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
+        self._announcements: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
         self._sources: dict[str, bytes] = {}
 
     # The agents
 
     @cached_property
-    def local(self) -> ProcessSession:
+    def fork_server(self) -> ForkServerClient:
         """This machine's fork server, which is started when it is first needed."""
-        session = ProcessSession(self._preload, self._env, self.shares_stdin)
-        self.cleanup.enter_context(session)
-        return session
+        client = ForkServerClient(self._preload, self._env, self.shares_stdin)
+        self.cleanup.callback(client.close)
+        return client
+
+    @cached_property
+    def local(self) -> Session:
+        return self if self.is_local else self.cleanup.enter_context(LocalSession(self.fork_server))
 
     def add_own_agent(self, node: Node, address: str, key: str) -> None:
-        agent = Agent(self.local, lambda op, **args: self.handle(None, op, args), address, key)
+        agent = Agent(self.fork_server, lambda op, **args: self.handle(None, op, args), address, key)
         self._agent = self.cleanup.enter_context(agent)
         self.add(node)
 
@@ -103,9 +112,10 @@ class AgentSession(Session):
             self._drop(replaced, "its agent was replaced")
         self.nodes = sorted([*self.nodes, node], key=lambda each: each.rank)
         self.change = f"host {node.name} joined"
+        logger.debug("Agent %d on %s is ready", node.rank, node.name)
         if node.channel is not None:
             node.channel.handle = self.handle
-            for command in list(self._standing.values()):
+            for command in list(self._announcements.values()):
                 node.channel.send(command)
             if node.channel.lost:
                 self._drop(node, node.channel.lost)
@@ -115,6 +125,7 @@ class AgentSession(Session):
         node.channel.close()
         self.nodes = [each for each in self.nodes if each is not node]
         self.change = f"host {node.name} was lost"
+        logger.debug("Dropping agent %d on %s: %s", node.rank, node.name, why)
         self._lose(node, why)
         if may_return:
             self.on_lost(node)
@@ -132,14 +143,14 @@ class AgentSession(Session):
 
     @property
     def spans_hosts(self) -> bool:
-        return len({node.host for node in self._where}) > 1
+        return len({node.host for node in self._placement}) > 1
 
     def is_on_first_host(self, member: int) -> bool:
-        return self._where[member].host == self._where[0].host
+        return self._placement[member].host == self._placement[0].host
 
     @property
     def is_first_worker_here(self) -> bool:
-        return self._where[0].channel is None
+        return self._placement[0].channel is None
 
     def copy_holder(self) -> Node | None:
         """Return an agent on another host that can keep a copy of the run, preferably not on the first one listed."""
@@ -151,16 +162,17 @@ class AgentSession(Session):
         if workers > self.capacity:
             raise MemberFailed(f"The hosts have room for {self.capacity} of {workers} workers, because {self.change}.")
         self.change, nodes = "", self.nodes
-        self._where = [nodes[agent] for agent in placement.place_workers([node.slots for node in nodes], workers)]
-        by_host = itertools.groupby(range(workers), key=lambda member: self._where[member].host)
+        self._placement = [nodes[agent] for agent in placement.place_workers([node.slots for node in nodes], workers)]
+        by_host = itertools.groupby(range(workers), key=lambda member: self._placement[member].host)
         self.hosts = tuple(tuple(members) for _, members in by_host)
         firsts = list({node.host: node for node in reversed(nodes)}.values())[::-1]
         chosen = placement.place_servers([node.slots > 0 for node in firsts], servers, replicas)
-        self._where += [firsts[host] for host in chosen]
+        self._placement += [firsts[host] for host in chosen]
+        logger.debug("Placing the processes on agents %s", [node.rank for node in self._placement])
         warnings = [
             f"Host {node.name} is not used, because it has no workers and the run has no server for it."
             for node in nodes
-            if not node.slots and node not in self._where
+            if not node.slots and node not in self._placement
         ]
         if len(firsts) > 1 and placement.shares_hosts(chosen, replicas):
             warnings.append(
@@ -169,7 +181,7 @@ class AgentSession(Session):
                 "of the replicas as the number of servers."
             )
         is_plain = len(firsts) == 1 and firsts[0].channel is None
-        return [] if is_plain else [node.name for node in self._where], warnings
+        return [] if is_plain else [node.name for node in self._placement], warnings
 
     # Calls from the workers
 
@@ -199,20 +211,29 @@ class AgentSession(Session):
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
         self._reset()
         prefix = next(self._starts)
-        links = [dataclasses.replace(link, rendezvous=f"{prefix}/{number}") for number, link in enumerate(links)]
+        links = [
+            dataclasses.replace(link, rendezvous=f"{prefix}/{number}", is_local=self.is_local)
+            for number, link in enumerate(links)
+        ]
         by_node: dict[Node, list[MemberSpec]] = {}
-        for spec in members:  # a preflight has a negative ID, and runs next to the first worker
-            by_node.setdefault(self._where[max(0, spec.member)], []).append(spec)
+        for spec in members:
+            by_node.setdefault(self._node_of(spec.member), []).append(spec)
         self._started = list(by_node)
         for node, own in by_node.items():
-            self._start_on(node, encode_start(own, links))
+            self._start_on(node, "start", own, links)
 
     def respawn_process(self, member: MemberSpec) -> bool:
-        self._start_on(self._where[member.member], encode_start([member], ()) | {"do": "start again"})
+        self._start_on(self._node_of(member.member), "respawn", [member], [])
         return True
 
-    def _start_on(self, node: Node, command: dict[str, Any]) -> None:
-        node.running.update(member["member"] for member in command["members"])
+    def _node_of(self, member: int) -> Node:
+        if self.is_local:
+            return self.nodes[0]
+        return self._placement[max(0, member)]  # a preflight has a negative ID, and runs next to the first worker
+
+    def _start_on(self, node: Node, action: str, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
+        node.running.update(spec.member for spec in members)
+        command = msgspec.to_builtins({"do": action, "members": members, "links": links})
         if node not in self.nodes:
             return self._lose(node, "the connection was closed")
         for member in command["members"] if node.channel is not None else ():
@@ -223,7 +244,7 @@ class AgentSession(Session):
             if member["member"] < 0 and payload.get("run_dir"):
                 with contextlib.suppress(FileNotFoundError):
                     command["indexes"] = Path(payload["run_dir"], DATA).read_bytes()
-        self._tell(node, command)
+        self._send(node, command)
 
     def source_of(self, target: str) -> bytes:
         """Return the content of a task's file as local workers would read it now, or nothing if there is no file."""
@@ -245,12 +266,12 @@ class AgentSession(Session):
         self.hash_seed = self.hash_seed if wanted.hash_seed is None else wanted.hash_seed
         wanted = ProcessEnvironment(hash_seed=self.hash_seed, folder=wanted.folder)
         started_in = here() if self.launch else ""  # only an external launcher chooses the agents' directories
-        self.announce({"do": "surround", "wanted": msgspec.to_builtins(wanted), "here": started_in})
-        return self.local.restore_environment(wanted) if self._agent is not None else []
+        self.announce({"do": "environment", "wanted": msgspec.to_builtins(wanted), "here": started_in})
+        return self.fork_server.restore_environment(wanted) if self._agent is not None else []
 
     def announce(self, command: dict[str, Any]) -> None:
         """Send a command to all remote agents, including those that join later."""
-        self._standing[command["do"]] = command
+        self._announcements[command["do"]] = command
         for node in self.nodes:
             if node.channel is not None:
                 node.channel.send(command)
@@ -258,49 +279,56 @@ class AgentSession(Session):
     def request_stop(self) -> None:
         self.signal(STOP)
 
-    def signal(self, number: int) -> None:
-        self._tell_all({"do": "signal", "signal": int(number)})
+    def signal(self, number: int, member: int | None = None) -> None:
+        self._send_to_all({"do": "signal", "signal": int(number), "member": member})
 
-    def ask(self) -> None:
-        self._tell_all({"do": "ask"})
+    def request_stacks(self) -> None:
+        self._send_to_all({"do": "dump stacks"})
 
     def kill(self, member: int | None = None) -> None:
-        self._tell_all({"do": "signal", "signal": int(signal.SIGKILL), "member": member})
+        self.signal(signal.SIGKILL, member)
 
-    def _tell_all(self, command: dict[str, Any]) -> None:
+    def _send_to_all(self, command: dict[str, Any]) -> None:
         for node in self._started:
-            self._tell(node, command)
+            self._send(node, command)
 
-    def _tell(self, node: Node, command: dict[str, Any]) -> None:
+    def _send(self, node: Node, command: dict[str, Any]) -> None:
         if node.channel is not None:
             node.channel.send(command)
         else:
             assert self._agent is not None
-            self._agent.obey(command)
+            self._agent.execute(command)
+
+    def use_namespaces(self, namespaces: Sequence[NetworkNamespace]) -> None:
+        """Place this machine's future processes in the given network namespaces, round-robin."""
+        self.fork_server.send({"do": "namespaces", "namespaces": namespaces})
+        self.apart = True
 
     def abort(self) -> None:
         """Make ``poll`` raise, after which the session must be closed. This is safe to call from any thread."""
         self._is_aborted = True
-        if "local" in vars(self):
-            self.local.abort()
+        if "fork_server" in vars(self):
+            self.fork_server.abort()
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         if self._is_aborted:
             raise MemberFailed("The run was aborted.")
         wait_ready(
-            [self.inbox.fileno(), *([self.local.fileno()] if self._agent else ())], 0 if self._lost else timeout_s
+            [self.inbox.fileno(), *([self.fork_server.fileno()] if self._agent else ())], 0 if self._lost else timeout_s
         )
-        own = [(None, message) for message in self.local.messages()] if self._agent else []
+        own = [(None, message) for message in self.fork_server.messages()] if self._agent else []
         events: list[SessionEvent] = []
         for sender, message in [*own, *self.inbox.take()]:
             if isinstance(sender, Node):
-                sender.is_on_trial = self._storage is not None
+                sender.is_on_probation = self._storage is not None
                 self.add(sender)
             elif (node := next((each for each in self.nodes if each.channel is sender), None)) is None:
                 continue
             elif message is None:
                 self._drop(node, sender.lost)
-            elif node.is_on_trial and (error := message.get("error")) and not isinstance(from_wire(error), CommError):
+            elif (
+                node.is_on_probation and (error := message.get("error")) and not isinstance(from_wire(error), CommError)
+            ):
                 self._drop(node, f"it cannot train: {error['message']}", may_return=False)
             else:
                 events.append(self._translate(node, message))
@@ -308,12 +336,16 @@ class AgentSession(Session):
         return events
 
     def _translate(self, node: Node, message: dict[str, Any]) -> SessionEvent:
-        event = StopRequested(node.rank) if message["event"] == "stop" else translate(message)
+        if message["event"] == "stop":
+            return StopRequested(node.rank)
+        if message["event"] == "rejected":
+            raise from_wire(message["error"])
+        event: SessionEvent = msgspec.convert(message, SessionEvent)
         if isinstance(event, Message) and event.data.get("event", {}).get("kind") == "ticks":
-            node.is_on_trial = False
+            node.is_on_probation = False
         if isinstance(event, Exited):
             node.running.discard(event.member)
-            return dataclasses.replace(event, host=node.name if node.channel or self.spans_hosts else "")
+            return msgspec.structs.replace(event, host=node.name if node.channel or self.spans_hosts else "")
         return event
 
     def close(self) -> None:
@@ -322,3 +354,23 @@ class AgentSession(Session):
             if node.channel is not None:
                 node.channel.close()
         self.cleanup.close()
+
+
+class LocalSession(AgentSession):
+    """A session whose only agent is part of the launcher. Closing it closes ``fork_server``."""
+
+    is_local = True
+
+    def __init__(self, fork_server: ForkServerClient) -> None:
+        super().__init__()
+        self.fork_server = fork_server
+        self.cleanup.callback(fork_server.close)
+        self.add_own_agent(Node(rank=0, host=0, name="this machine", slots=sys.maxsize), "127.0.0.1", key="")
+
+    @property
+    def pid(self) -> int:
+        return self.fork_server.pid
+
+    def reuse(self, preload: Sequence[str]) -> bool:
+        """Prepare the session for another run. Return False if it cannot be reused and must be closed."""
+        return self.fork_server.reset() and self.fork_server.wake(preload)

@@ -24,7 +24,7 @@ def learn_facts(
     If the preflight then sees fewer GPUs than there are workers on its host, every worker is asked which GPU it would
     use.
     """
-    hosts = [list(members) for members in session.hosts] or [list(range(config.workers))]
+    hosts = [list(members) for members in session.hosts]
     shares_gpus = config.cluster != "torchrun"
     while True:
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}

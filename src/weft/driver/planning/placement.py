@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.errors import Incompatible
@@ -13,10 +12,6 @@ from weft.report.formatting import format_members
 
 def place_processes(config: Config, session: Session) -> tuple[list[str], list[str]]:
     """Tell ``session`` which processes the run has. Return notes and warnings for the plan."""
-    if not isinstance(session, AgentSession):
-        return ["The key is not needed, because all processes are on this host."] * bool(
-            config.key and not config.max_workers
-        ), []
     pattern = registry.build(config.pattern, config.pattern_options)
     workers, *others = roles = pattern.roles(config.workers)
     names, warnings = session.place(workers.count, sum(role.count for role in others), max(r.replicas for r in roles))
@@ -33,6 +28,8 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
         f"Host {name} runs {' and '.join(format_members(*each) for each in own.items())}."
         for name, own in on_host.items()
     ]
+    if session.is_local and config.key and not config.max_workers:
+        notes.append("The key is not needed, because all processes are on this host.")
     if session.spans_hosts:
         is_encrypted = bool(config.key or config.hosts)
         safety = (

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from weft import cost
 from weft.clusters import pick_cluster
-from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
@@ -72,7 +71,7 @@ def pick_transport(
     place.check(transport)
     if session.apart and config.link == cost.AUTO and world > 1:
         return "gloo", "workers communicate over a network"
-    if not isinstance(session, AgentSession):
+    if session.is_local:
         return transport, why
     if config.link == cost.AUTO and transport == "tcp" and not by_frames:
         from weft.comm.shm import supported

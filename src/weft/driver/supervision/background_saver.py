@@ -42,11 +42,12 @@ class BackgroundSaver(contextlib.ExitStack):
     def __init__(self, prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> None:
         super().__init__()
         self.config, self.folder, self.log, self.failures = prepared.config, folder, log, 0
-        self.is_spread = isinstance(session, AgentSession)
+        self.is_spread = not session.is_local
         on_disk = folder.path if self.is_spread and not prepared.saving.in_memory else None
         self.slots = self.enter_context(create_slots(on_disk)) if prepared.config.cluster != "inprocess" else []
         self._news = deque[tuple[str, dict[str, str]]]()
-        if isinstance(session, AgentSession):
+        if self.is_spread:
+            assert isinstance(session, AgentSession)
             self.enter_context(session.serving(self.slots, folder))
             if not getattr(prepared.pattern, "privacy", None):  # a copy would not know the budget that is spent later
                 self._news = self.enter_context(

@@ -6,7 +6,6 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
@@ -38,7 +37,6 @@ class Resizer:
     ) -> None:
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
-        self.hosts = session if isinstance(session, AgentSession) else None
         self.seats: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
         self._configs: dict[int, Config] = {}
@@ -46,11 +44,11 @@ class Resizer:
 
     @property
     def capacity(self) -> int:
-        return min(self.own + len(self.seats), self.hosts.capacity if self.hosts else MAX_PROCESSES)
+        return min(self.own + len(self.seats), self.session.capacity, MAX_PROCESSES)
 
     def is_due(self, workers: int) -> bool:
         """Return True if a run with ``workers`` must be planned again, for another size or for other hosts."""
-        return self.size != workers or bool(self.hosts and self.hosts.change)
+        return self.size != workers or bool(self.session.change)
 
     @property
     def size(self) -> int:
@@ -89,7 +87,7 @@ class Resizer:
         before, warned = prepared.config.workers, prepared.warnings
         while (size := self._wait_for_workers(before, interrupts)) and self.is_due(before):
             config = self._config_for(size)
-            self._why = (self.hosts and self.hosts.change) or self._why
+            self._why = self.session.change or self._why
             assert config is not None
             try:
                 prepared = prepare(config, self.session, Silent(), self.folder, found)
@@ -99,7 +97,7 @@ class Resizer:
                 self._mark_unplanned()
                 continue
             except MemberFailed:
-                if not (self.hosts and self.hosts.change):
+                if not self.session.change:
                     raise
                 continue  # another host was lost in the meantime
             self.folder.write_config(prepared.config)
@@ -112,8 +110,8 @@ class Resizer:
         return prepared
 
     def _mark_unplanned(self) -> None:
-        if self.hosts:  # the failed plan has replaced the placement
-            self.hosts.change = self._why
+        if not self.session.is_local:  # the failed plan has replaced the placement
+            self.session.change = self._why
 
     def _wait_for_workers(self, current: int, interrupts: Interrupts) -> int:
         if not self.size and self.listener is None:  # no smaller layout works, so try the current one again

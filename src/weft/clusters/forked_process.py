@@ -1,0 +1,139 @@
+"""The side of a fork server's child: its handle, and the two ways to run its entry point."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from weft.clusters.base import (
+    LinkSpec,
+    MemberSpec,
+    ProcessHandle,
+    resolve,
+)
+from weft.clusters.gateway import LauncherStore
+from weft.clusters.links import GroupTransport
+from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.network_namespace import NetworkNamespace
+from weft.clusters.respawn_state import RespawnState
+from weft.comm.flight_recorder import CallBoard, LastCall
+from weft.comm.link import WORLD
+from weft.errors import to_wire
+
+if TYPE_CHECKING:
+    from weft.comm.endpoint import Endpoint
+    from weft.comm.link import Link
+
+STOP = signal.SIGUSR1
+DUMP_STACK = signal.SIGUSR2  # makes a process dump its stack, even inside a call that never returns
+
+
+class ForkedProcessHandle(ProcessHandle):
+    def __init__(
+        self,
+        spec: MemberSpec,
+        pipe: Pipe,
+        transports: Sequence[GroupTransport],
+        board: CallBoard,
+        respawn_state: RespawnState,
+        stack_fd: int,
+    ) -> None:
+        self.spec, self._pipe, self._transports, self._board, self._respawn_state = (
+            spec,
+            pipe,
+            transports,
+            board,
+            respawn_state,
+        )
+        self._stop = False
+        signal.signal(STOP, self._on_stop)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP})
+        faulthandler.register(DUMP_STACK, stack_fd, all_threads=True)
+
+    def _on_stop(self, *_: object) -> None:
+        self._stop = True
+
+    def send(self, message: dict[str, Any]) -> None:
+        self._pipe.send(message)
+
+    def stop_requested(self) -> bool:
+        return self._stop
+
+    def note(self, call: LastCall) -> None:
+        self._board.write(self.spec.member, call)
+
+    def keep(self, data: bytes) -> None:
+        self._respawn_state.write(self.spec.member, data)
+
+    @property
+    def before(self) -> bytes | None:
+        return self._respawn_state.read(self.spec.member) if self.spec.incarnation else None
+
+    def link(self, group: str = WORLD) -> Link:
+        transport, rank = self._find_group(group)
+        return transport.link(rank)
+
+    def endpoint(self, group: str = WORLD) -> Endpoint:
+        transport, rank = self._find_group(group)
+        return transport.endpoint(rank, self.spec.incarnation)
+
+    def enter(self, namespace: NetworkNamespace) -> None:
+        """Move this process into a network namespace, and use its address from now on."""
+        namespace.enter()
+        for transport in self._transports:
+            transport.spec = replace(transport.spec, host=namespace.address)
+
+    def rendezvous(self) -> tuple[LauncherStore, LinkSpec]:
+        """Return the launcher's store and the group's description, for a process that opens its own links."""
+        transport, _ = self._find_group(WORLD)
+        return transport.store, transport.spec
+
+    def _find_group(self, group: str) -> tuple[GroupTransport, int]:
+        for transport in self._transports:
+            rank = transport.spec.rank_of(self.spec.member)
+            if transport.spec.group == group and rank is not None:
+                return transport, rank
+        raise LookupError(f"Process {self.spec.member} is not in a group named {group!r}.")
+
+
+def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:
+    """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
+    code = 1
+    try:
+        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+        if handle.spec.device == "cpu":  # otherwise torch's optimizers create a CUDA context in every CPU worker
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        if namespace is not None:
+            handle.enter(namespace)
+        resolve(handle.spec.entry)(handle)
+        code = 0
+    except Closed:
+        pass  # the fork server is gone, so there is nowhere to report to
+    except BaseException as error:
+        with contextlib.suppress(Closed):
+            handle.send({"raised": to_wire(error, traceback.format_exc())})
+    finally:
+        with contextlib.suppress(Exception):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)
+
+
+def run_program(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:
+    """Run the entry point of a child with ``Streams``. The child leaves through Python's normal shutdown."""
+    os.setpgid(0, 0)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if namespace is not None:
+        store, _ = handle.rendezvous()
+        store.keep_open()  # the gateway cannot be reached from another namespace
+        handle.enter(namespace)
+    resolve(handle.spec.entry)(handle)
+    sys.exit(0)
