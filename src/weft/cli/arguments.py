@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from weft.config import CHECKED_STEPS
+from weft.utils.debug_log import debug_log
 
 if TYPE_CHECKING:
     UsageError = typer.TyperException
@@ -89,6 +90,17 @@ Json = Annotated[
     typer.Option("--json", help="Print the result or error as one JSON object on the last line of stdout."),
 ]
 RunArgument = Annotated[Path, typer.Argument(help="The run folder.")]
+
+
+def _show_debug_log(context: typer.Context, verbose: bool) -> None:
+    if verbose:  # sys.stderr is looked up for each line, because the live view replaces it
+        context.with_resource(debug_log(lambda line: print(line, file=sys.stderr), "%(asctime)s %(name)s: %(message)s"))
+
+
+Verbose = Annotated[
+    bool,
+    typer.Option("--verbose", help="Log the decisions of the supervisor and agents.", callback=_show_debug_log),
+]
 
 
 def data_option(data: str) -> str:

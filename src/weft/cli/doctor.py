@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from weft.cli.arguments import Json
+from weft.cli.arguments import Json, Verbose
 from weft.cli.console import PipedConsole, print_json
 
 
@@ -20,6 +20,7 @@ def doctor(
     ] = False,
     timeout: Annotated[float, typer.Option(help="Seconds after which a single check fails.")] = 90,
     json_: Json = False,
+    verbose: Verbose = False,
 ) -> None:
     """Check that this machine can train with every pattern.
 

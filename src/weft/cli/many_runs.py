@@ -17,6 +17,7 @@ from weft.cli.arguments import (
     ScriptArguments,
     TaskArgument,
     TaskSettings,
+    Verbose,
     data_option,
     script_arguments,
 )
@@ -95,6 +96,7 @@ def compare(
         typer.Option(help="The comparison folder. Repeat the command to resume it. [default: a new folder in runs/]"),
     ] = None,
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Compare patterns on a task or a script, and recommend one."""
@@ -210,6 +212,7 @@ def tune(
         Path | None, typer.Option(help="With a database, the folder for the trials. All hosts must share it.")
     ] = None,
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Search for the best hyperparameters.
@@ -268,6 +271,7 @@ def chaos(
         Path | None, typer.Option(help="The folder for the two runs. [default: a new folder in runs/]")
     ] = None,
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Test a task's recovery from killed and frozen processes.

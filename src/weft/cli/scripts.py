@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from weft.cli.arguments import Metrics, PatternSettings, UsageError, with_default_steps
+from weft.cli.arguments import Metrics, PatternSettings, UsageError, Verbose, with_default_steps
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
@@ -111,6 +111,7 @@ def launch(
         float | None, typer.Option(help=f"{SETTINGS['tolerance'].help} [default: depends on the dtype]")
     ] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like python -m.")] = False,
+    verbose: Verbose = False,
 ) -> None:
     """Run a training script on several workers, in place of torchrun.
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from weft.cli.arguments import Compress, Json, PatternSettings, RunDir, TaskArgument, TaskSettings
+from weft.cli.arguments import Compress, Json, PatternSettings, RunDir, TaskArgument, TaskSettings, Verbose
 from weft.cli.console import echo, open_terminal
 from weft.cli.training import open_run
 from weft.settings.run_settings import takes_settings
@@ -35,6 +35,7 @@ def serve(
     *,
     run_dir: RunDir = None,
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Run the server of a federation between real sites.

@@ -20,6 +20,7 @@ from weft.cli.arguments import (
     RunDir,
     TaskArgument,
     TaskSettings,
+    Verbose,
     data_option,
     with_default_steps,
 )
@@ -54,6 +55,7 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
         run_dir: RunDir = None,
         cluster: Cluster = "auto",
         json_: Json = False,
+        verbose: Verbose = False,
         **settings: Any,
     ) -> None:
         from weft.clusters import is_follower
@@ -110,6 +112,7 @@ def resume(
     cluster: Annotated[str | None, typer.Option(help="Switch to this cluster: local, inprocess or torchrun.")] = None,
     *,
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Resume a run from its latest intact checkpoint.
@@ -160,6 +163,7 @@ def join(
         ),
     ] = "",
     json_: Json = False,
+    verbose: Verbose = False,
 ) -> None:
     """Join a running job as a worker.
 
@@ -215,6 +219,7 @@ def probe(
     *,
     cluster: Cluster = "auto",
     json_: Json = False,
+    verbose: Verbose = False,
     **settings: Any,
 ) -> None:
     """Benchmark the links and compression codecs.

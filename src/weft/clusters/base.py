@@ -275,6 +275,7 @@ class Session(ABC):
     change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
     apart: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
+    runs_trials: bool = False  # its runs are unattended, so a frozen worker is killed even without restarts
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:

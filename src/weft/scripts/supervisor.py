@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import itertools
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -28,6 +29,8 @@ from weft.scripts.isolation import collect_outputs
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
 from weft.utils.shell_commands import as_argument
+
+logger = logging.getLogger(__name__)
 
 RETURN_S = 60.0  # how long a restart waits for a lost host
 TAIL_BYTES = 3000
@@ -156,6 +159,7 @@ def run_attempts(
             break
         log_failure(failed, log.folder, log)
         decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
+        logger.debug("After the failure of worker %d: %s", failed.culprit.member, decision)
         if decision.action == "end":
             raise error_of(failed, attempt, log.folder, decision.reason)
         say(f"Restart {restart + 1} of {spec.restarts}, after the failure of {decision.reason}")

@@ -60,6 +60,7 @@ class Runner:
             session = (
                 LocalSession(ForkServerClient(PRELOAD, {VISIBLE: ",".join(gpus)})) if gpus else Local().open(PRELOAD)
             )
+        session.runs_trials = True
         self._session, self.gpus = session, gpus
         return session
 

@@ -19,6 +19,7 @@ from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import Stream, key_in_memory
 from weft.errors import ConfigError, MemberFailed
+from weft.utils.debug_log import debug_log
 
 
 def main() -> None:
@@ -51,6 +52,7 @@ def main() -> None:
     sys.path[:0] = given["path"]  # first, as if the task file were loaded from there
     with (
         contextlib.suppress(MemberFailed),  # the launcher closes the connection when it is done
+        debug_log(lambda line: channel.send({"log": line})),  # the user does not see this process's stderr
         key_in_memory(given["key"]) as key,
         contextlib.closing(
             ForkServerClient(given["preload"], network_interfaces.nccl_variables(given["address"]))

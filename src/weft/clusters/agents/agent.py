@@ -142,6 +142,7 @@ class RemoteAgent(Agent):
             if Path(place).read_bytes() == self._source:
                 return task
         if not (copy := folder() / Path(place).name).exists() or copy.read_bytes() != self._source:
+            logger.debug("Copying the task to %s, because this host lacks the launcher's version", copy)
             copy.write_bytes(self._source)
         return task | {"target": f"{copy}:{name}"}
 

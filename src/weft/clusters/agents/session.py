@@ -326,6 +326,8 @@ class AgentSession(Session):
                 continue
             elif message is None:
                 self._drop(node, sender.lost)
+            elif "log" in message:
+                logger.debug("Host %s: %s", node.name, message["log"])
             elif (
                 node.is_on_probation and (error := message.get("error")) and not isinstance(from_wire(error), CommError)
             ):

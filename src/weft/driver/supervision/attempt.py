@@ -109,7 +109,7 @@ class Attempt:
             self.handle,
             interrupts=run.interrupts,
             deadline_s=config.deadline_s,
-            kills_frozen=run.limit.recovers or bool(config.restarts),
+            kills_frozen=run.limit.recovers or bool(config.restarts) or run.session.runs_trials,
             tolerates=self.tolerates,
         )
         self.log = run.log

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -15,6 +16,8 @@ from weft.driver.supervision.job import Job
 from weft.events import Event
 from weft.patterns.base import Role
 from weft.resilience.failure_policy import Decision, Failure, RestartBudget, decide
+
+logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cause is transient
 
@@ -51,6 +54,7 @@ class RestartLimit:
             can_shrink=can_shrink,
             is_stopping=is_stopping,
         )
+        logger.debug("After the failure of process %d, with step %d saved: %s", failure.member, step, decision)
         self.restarted += decision.action != "end"
         return decision
 
@@ -100,6 +104,7 @@ class ProcessRestarts:
         if (self.starting is not None and now < self._late_at) or not self._waiting or now < self._not_before:
             return None
         member = self._waiting.pop(0)
+        logger.debug("Respawning process %d", member)
         self._incarnations[member] += 1
         config = msgspec.structs.replace(self.job.config, faults=[])
         job = msgspec.structs.replace(self.job, config=config, resume_from=self.checkpoint)
