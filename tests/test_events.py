@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
-from weft.driver.supervision.results import Totals
 from weft.events import Event, EventLog, read_events
+from weft.report.totals import Totals
 
 
 @few_examples

@@ -1,77 +1,22 @@
 """The event log: one versioned struct for all roles, stored as one JSON line per event in events.jsonl.
 
-Event kinds and their ``values``:
-
-plan         text, and is_attached for a script. The full plan is in plan.json.
-collective   The all-reduce algorithm by message size, for each group ("collective", "collective of island").
-started      pid.
-ticks        The steps since the previous tick: first, last, loss (the global batch's mean, one entry per step),
-             examples (of all ranks), and this process's compute_s, exchange_s, wait_s, data_s, bytes_sent, messages.
-             skew_s is the part of wait_s spent waiting for slower ranks to compute.
-             hidden_s is additional exchange time that overlapped with backward.
-             bytes_between is the part of bytes_sent used by evaluations and checkpoints.
-             sent gives the bytes by group, for a process in several groups.
-             staleness counts the aggregated gradients by their age in updates.
-             An unmodified script reports an averaging round between two steps with first = last + 1.
-             A process that knows only its local loss sends the lists own_loss and own_weight instead of loss.
-             It sends neither if another process reports the loss.
-loss         first, last, loss (a list). The driver computes it from the local losses of all ranks.
-balance      shares (the local batch sizes from the next step on, by rank), reason.
-usage        Sent about once a second: pid, cpu_percent (100 is one core), rss_bytes, peak_rss_bytes.
-             With a GPU also gpu_bytes, peak_gpu_bytes and, if available, gpu_percent.
-memory       peak_bytes (in a step) and held_bytes (between steps) of the first steps, relative to the process's
-             memory before it built the model.
-measured     Before the run: world, carrier (the transport), latency_s, bytes_per_s (per worker, with all links busy).
-             With ``compress=auto`` also compress, why, ways (each candidate's traffic and compute per exchange).
-trying       text, a progress message before the run.
-equivalence  Before the run: text, detail, tolerance, update_tolerance, by_shares, steps. Each step has difference,
-             loss, loss_difference, name, shape, worst, own, update_difference, update_name.
-eval         The validation metrics by name, including loss.
-best         With --keep-best, after a better checkpoint is saved and at the end: metric, direction, step, metrics.
-ended_early  reason. --stop-early or the privacy budget ends the run at this step.
-clients      At an evaluation: clients (their numbers), metrics (per client, with the server's model), personal (per
-             client, with its personalized model).
-rounds       At an evaluation, totals so far: rounds, reported (client updates), dropped (by reason), received and
-             sent (bytes of all clients), staleness (in server steps), hours (of the virtual clock). times and examples
-             are 101 quantiles of the clients' participation counts and dataset sizes, relative to the mean.
-privacy      The differential privacy spent so far: round (counting repeated ones), epsilon, budget (the limit on
-             epsilon), delta, text (the guarantee).
-site         From `weft serve`: text, about a site that connects or leaves. The first one also has the address.
-sites        connected (the names of the sites), waiting (those that the server is waiting for).
-participation  At an evaluation: updates (the number of each site's updates that were used).
-mixed        From each peer, when all peers average their models: at (the step), digest (of the average), taken (each
-             contributor's number, exchanges and total weight since the previous average).
-agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).
-log          The values that a script has logged, by name.
-tracker      text. It is displayed but not stored.
-saved        path, seconds, bytes. background is set if the launcher wrote it from a snapshot.
-resumed      path, step, and the pattern and world that saved the checkpoint.
-open         address, most, key. Up to ``most`` workers may join at the address, using the key file if there is one.
-joined       member, host. A worker joined the running job.
-quorum       present, needed (--min-workers). Training waits while present < needed.
-left         member, role, cause. Training continues without this process.
-back         A replacement for a killed server is up and needs copies of the state.
-fault        text. `weft chaos` sent a signal to a process. Observers do not receive this event.
-failed       cause, traceback.
-restarted    attempt, from_step.
-recovered    seconds, from detecting a failure until the first step after the restart.
-resized      workers, before, reason, notes (on any state that is dropped). The run continues with another world size.
-copied       host, command. That host keeps a copy of the run, which the command resumes there.
-warning      text. If once is set, the launcher drops the event when it has already logged the same text.
-stopped      reason.
-finished     metrics, seconds.
+Each kind of event has a type below that defines its ``values``. For example, ``EndedEarlyPayload`` defines the kind
+"ended_early". Payloads are not validated when a log is read, because old logs lack newer keys, and a custom pattern may
+emit kinds of its own. Readers ignore the kinds that they do not know.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import math
 import os
+import re
 import time
 from collections.abc import Iterator
 from io import FileIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
 
@@ -98,7 +43,368 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     v: int = VERSION
 
 
-_encoder = msgspec.json.Encoder()
+Losses = list[float | None]  # one per step, with None for a non-finite loss
+Counts = dict[str, float]
+MetricValues = dict[str, float | None]
+
+EvalPayload = MetricValues  # the validation metrics, including "loss"
+LogPayload = MetricValues  # the values that a script has logged
+CollectivePayload = dict[str, str]  # each group's all-reduce algorithms: "collective", "collective of island"
+
+
+# -- Before training
+
+
+class PlanPayload(TypedDict):
+    """A launch begins. The full plan is in plan.json."""
+
+    text: str
+    is_attached: NotRequired[bool]  # only for a script
+
+
+class MeasuredPayload(TypedDict):
+    """The speed of the links. Any other keys are fields of ``weft.config.Measured``."""
+
+    ways: NotRequired[list[Any]]  # with ``compress=auto``: each candidate's traffic and compute per exchange
+
+
+class TryingPayload(TypedDict):
+    """A progress message."""
+
+    text: str
+
+
+class EquivalencePayload(TypedDict):
+    """The result of the equivalence check. The other keys are the fields of the check's ``Equivalence``."""
+
+    text: str
+    detail: str
+
+
+# -- Training
+
+
+class StartedPayload(TypedDict):
+    """A process has started, at the event's step."""
+
+    pid: int
+
+
+class TicksPayload(TypedDict):
+    """One process's steps since its previous "ticks" event.
+
+    A process that knows only its local loss sends ``own_loss`` and ``own_weight`` instead of ``loss``. It sends neither
+    if another process reports the loss. An unmodified script reports an averaging round between two steps with
+    ``first = last + 1``.
+    """
+
+    first: int
+    last: int
+    loss: NotRequired[Losses]  # of the global batch
+    own_loss: NotRequired[Losses]
+    own_weight: NotRequired[list[float]]
+    examples: float  # of all ranks
+    compute_s: float
+    exchange_s: float
+    wait_s: float
+    skew_s: float  # the part of wait_s spent waiting for slower ranks to compute
+    hidden_s: float  # additional exchange time that overlapped with backward
+    data_s: float
+    bytes_sent: float
+    bytes_between: NotRequired[float]  # the part of bytes_sent used by evaluations and checkpoints
+    messages: float
+    sent: NotRequired[Counts]  # bytes by group, for a process in several groups
+    staleness: NotRequired[Counts]  # the aggregated gradients by their age in updates
+
+
+class LossPayload(TypedDict):
+    """The global batch's losses, which the launcher computes from the local losses of all ranks."""
+
+    first: int
+    last: int
+    loss: Losses
+
+
+class BalancePayload(TypedDict):
+    """The local batch sizes change from the next step on."""
+
+    shares: list[int]  # by rank
+    reason: str
+
+
+class UsagePayload(TypedDict):
+    """A process's resource usage, sent about once a second."""
+
+    pid: int
+    cpu_percent: float  # 100 is one core
+    rss_bytes: int
+    peak_rss_bytes: int
+    gpu_bytes: NotRequired[int]
+    peak_gpu_bytes: NotRequired[int]
+    gpu_percent: NotRequired[float]
+
+
+class MemoryPayload(TypedDict):
+    """A process's memory in the first steps, relative to its memory before it built the model."""
+
+    peak_bytes: int  # in a step
+    held_bytes: int  # between steps
+
+
+class SavedPayload(TypedDict):
+    """A checkpoint was written."""
+
+    path: str
+    seconds: float
+    bytes: int
+    background: NotRequired[bool]  # the launcher wrote it from a snapshot
+
+
+class BestPayload(TypedDict):
+    """The checkpoint that --keep-best keeps. Sent after a better one is saved, and at the end."""
+
+    metric: str
+    direction: str
+    step: int
+    metrics: MetricValues
+
+
+class CopiedPayload(TypedDict):
+    """``host`` keeps a copy of the run, which ``command`` resumes there."""
+
+    host: str
+    command: str
+
+
+class WarningPayload(TypedDict):
+    """A warning for the user."""
+
+    text: str
+    once: NotRequired[bool]  # the launcher drops the event if it has already logged the same text
+
+
+class TrackerPayload(TypedDict):
+    """A tracker's message. It is displayed but not stored."""
+
+    text: str
+
+
+# -- Federated learning
+
+
+class ClientsPayload(TypedDict):
+    """The metrics of each client at an evaluation."""
+
+    clients: list[int]
+    metrics: Any  # with the server's model
+    personal: Any  # with the client's personalized model
+
+
+class RoundsPayload(TypedDict):
+    """The totals of all rounds so far, sent at an evaluation."""
+
+    rounds: int
+    reported: int  # client updates
+    dropped: Counts  # by reason
+    received: float  # bytes of all clients
+    sent: float
+    staleness: float  # in server steps
+    hours: float  # of the virtual clock
+    times: list[float]  # 101 quantiles of the clients' participation counts, relative to the mean
+    examples: list[float]  # likewise for their dataset sizes
+
+
+class PrivacyPayload(TypedDict):
+    """The differential privacy spent so far."""
+
+    round: int  # counting repeated ones
+    epsilon: float
+    budget: float  # the limit on epsilon
+    delta: float
+    text: str  # the guarantee
+
+
+class SitePayload(TypedDict):
+    """A message from `weft serve` about a site that connects or leaves."""
+
+    text: str
+    address: NotRequired[str]  # only in the first message
+
+
+class SitesPayload(TypedDict):
+    """The names of the sites that are connected, and of those that the server is waiting for."""
+
+    connected: list[str]
+    waiting: list[str]
+
+
+class ParticipationPayload(TypedDict):
+    """The number of each site's updates that were used, sent at an evaluation."""
+
+    updates: Counts
+
+
+# -- Gossip
+
+
+class MixedPayload(TypedDict):
+    """Sent by each peer when all peers average their models."""
+
+    at: int  # the step
+    digest: str  # of the average
+    taken: list[Any]  # each contributor's number, exchanges and total weight since the previous average
+
+
+class AgreedPayload(TypedDict):
+    """Sent once when all peers average their models."""
+
+    at: int
+    peers: int
+    digest: str
+    distance: float | None  # of the peers from the average, relative to its norm
+
+
+class PicturePayload(TypedDict):
+    """The task's picture of a model."""
+
+    png: str
+
+
+# -- Membership and recovery
+
+
+class OpenPayload(TypedDict):
+    """Up to ``most`` workers may join at ``address``, using the ``key`` file if there is one."""
+
+    address: str
+    most: int
+    key: str
+
+
+class JoinedPayload(TypedDict):
+    """A worker joined the running job."""
+
+    member: int
+    host: str
+
+
+class QuorumPayload(TypedDict):
+    """Training waits while ``present < needed`` (--min-workers)."""
+
+    present: int
+    needed: int
+
+
+class LeftPayload(TypedDict):
+    """Training continues without a process."""
+
+    member: int
+    role: NotRequired[str]
+    cause: str
+
+
+class BackPayload(TypedDict):
+    """A replacement for a lost process is up and needs copies of the state."""
+
+
+class ViewPayload(TypedDict):
+    """The membership has changed, and process ``lead`` now reports the run's progress."""
+
+    lead: int
+    members: NotRequired[list[int]]  # gossip: all peers
+    new: NotRequired[list[int]]  # gossip: the peers that have joined
+    epoch: NotRequired[int]  # ps: the number of the election
+    chains: NotRequired[list[Any]]  # ps: the servers that hold each shard
+    gone: NotRequired[list[int]]  # ps: the lost servers
+
+
+class ResizedPayload(TypedDict):
+    """The run continues with another world size."""
+
+    workers: int
+    before: int
+    reason: str
+    notes: list[str]  # on any state that is dropped
+
+
+class FaultPayload(TypedDict):
+    """`weft chaos` sent a signal to a process. Observers do not receive this event."""
+
+    text: str
+
+
+class FailedPayload(TypedDict):
+    """A process failed. A "restarted" event may follow."""
+
+    cause: str
+    traceback: str
+
+
+class RestartedPayload(TypedDict):
+    """Training rolls back to ``from_step`` after a failure."""
+
+    attempt: int
+    from_step: int
+    lost_steps: int
+    reason: str
+
+
+class ResumedPayload(TypedDict):
+    """Training continues from a checkpoint, which ``pattern`` saved with ``world`` workers."""
+
+    path: str
+    step: int
+    pattern: str
+    world: int
+
+
+class RecoveredPayload(TypedDict):
+    """The time from detecting a failure until the first step after the restart."""
+
+    seconds: float
+
+
+# -- The end of a run
+
+
+class EndedEarlyPayload(TypedDict):
+    """--stop-early or the privacy budget ends the run at this step."""
+
+    reason: str
+
+
+class StoppedPayload(TypedDict):
+    """The run stops before its last step, and can be resumed."""
+
+    reason: str
+
+
+class FinishedPayload(TypedDict):
+    """The run has finished."""
+
+    metrics: MetricValues
+    seconds: float
+
+
+# -- Reading and writing
+
+Payload = TypeVar("Payload")
+
+
+@functools.cache
+def kind_of(name: str) -> str:
+    """Return the kind of event whose payload type is called ``name``."""
+    return re.sub(r"\B(?=[A-Z])", "_", name.removesuffix("Payload")).lower()
+
+
+def payload_of(event: Event, payload: type[Payload]) -> Payload | None:
+    """Return the event's values with the static type ``payload``, or None if the event is of another kind."""
+    return cast(Payload, event.values) if event.kind == kind_of(payload.__name__) else None
+
+
+def number(value: float | None) -> float:
+    """Convert None back to NaN. JSON has no NaN, so msgspec writes it as null."""
+    return math.nan if value is None else value
 
 
 class EventLog:
@@ -110,7 +416,7 @@ class EventLog:
 
     def write(self, event: Event) -> None:
         """Append ``event``. If the disk is full, remove the partial line and raise OSError."""
-        line = _encoder.encode(event) + b"\n"
+        line = msgspec.json.encode(event) + b"\n"
         written = self._file.write(line) or 0
         if written < len(line):
             self._file.truncate(self._file.seek(0, os.SEEK_END) - written)
@@ -148,7 +454,7 @@ def losses_of(event: Event) -> Iterator[tuple[int, float]]:
     """Yield (step, global batch loss) for each step in ``event``. Several processes may report the same step."""
     if event.kind in ("ticks", "loss"):
         for step, loss in enumerate(event.values.get("loss", ()), event.values["first"]):
-            yield step, math.nan if loss is None else loss  # JSON has no NaN
+            yield step, number(loss)
 
 
 class LossAggregator:
@@ -157,11 +463,6 @@ class LossAggregator:
     def __init__(self, members: int) -> None:
         self.members = members
         self._open: dict[int, list[float]] = {}  # by step: weighted sum, total weight, number of ranks
-
-    def resize(self, members: int) -> None:
-        """Expect ``members`` ranks from now on, and discard incomplete steps."""
-        self.members = members
-        self._open.clear()
 
     def add(self, tick: Event) -> Event | None:
         """Record one rank's local losses from a "ticks" event.
@@ -176,7 +477,7 @@ class LossAggregator:
             range(values["first"], values["last"] + 1), values["own_loss"], values["own_weight"], strict=True
         ):
             entry = self._open.setdefault(step, [0.0, 0.0, 0])
-            entry[0] += weight * (math.nan if loss is None else loss) if weight else 0.0
+            entry[0] += weight * number(loss) if weight else 0.0
             entry[1] += weight
             entry[2] += 1
             if entry[2] >= self.members:

@@ -73,8 +73,8 @@ def test_a_whole_run() -> None:
     assert h.step == 40
     assert h.loss.values == [2.0 / (k + 1) for k in range(40)]
     assert [m.steps for m in h.members.values()] == [40, 40]
-    assert h.members["worker", 1].num_bytes == 2000.0
-    assert h.members["worker", 0].total("compute") == pytest.approx(0.4)
+    assert h.members["worker", 1].bytes_sent == 2000.0
+    assert h.members["worker", 0].seconds["compute"] == pytest.approx(0.4)
     assert h.evals["accuracy"].values == [0.875]
     assert h.outcome(None) == "finished"
     assert h.seconds == pytest.approx(2.4)

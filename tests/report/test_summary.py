@@ -35,10 +35,10 @@ def test_shares_bytes_and_steps_of_each_member() -> None:
     zero, one = s.members["worker", 0], s.members["worker", 1]
     assert zero.shares == {"compute": 0.75, "communication": 0.125, "waiting": 0.0625, "data": 0.0625}
     assert one.shares == {"compute": 0.5, "communication": 0.0, "waiting": 0.5, "data": 0.0}
-    assert s.shares == {"compute": 0.7, "communication": 0.1, "waiting": 0.15, "data": 0.05}
+    assert s.total.shares == {"compute": 0.7, "communication": 0.1, "waiting": 0.15, "data": 0.05}
     assert (zero.steps, zero.bytes_sent, zero.bytes_per_step) == (4, 400, 100.0)
     assert (one.steps, one.bytes_sent, one.bytes_per_step) == (1, 40, 40.0)
-    assert s.bytes_sent == 440
+    assert s.total.bytes_sent == 440
     assert s.step == 4
 
 
@@ -88,15 +88,15 @@ def test_examples_per_s_go_by_the_clock_and_count_once() -> None:
         ticks(0, 2, [1.0], time=5.0, examples=30, compute_s=1.0),
         ticks(2, 2, [1.0], time=5.0, examples=30, compute_s=0.01),
     )
-    assert s.examples_per_s == 50 / 5
+    assert s.speed.examples_per_s == 50 / 5
     s.add(ticks(2, 3, [1.0], time=6.0, examples=30))
     s.add(ticks(2, 4, [1.0], time=7.0, examples=30))
-    assert s.examples_per_s == 90 / 3, "the first step warms up"
+    assert s.speed.examples_per_s == 90 / 3, "the first step warms up"
     s.add(Event(kind="restarted", time=8.0, values={"from_step": 2}))
     s.add(Event(kind="started", member=2, time=10.0))
-    assert s.examples_per_s == 0.0
+    assert s.speed.examples_per_s == 0.0
     s.add(ticks(2, 3, [1.0], time=12.0, examples=30))
-    assert s.examples_per_s == 15.0
+    assert s.speed.examples_per_s == 15.0
 
 
 def test_steps_per_s_goes_by_the_clock() -> None:
@@ -106,8 +106,8 @@ def test_steps_per_s_goes_by_the_clock() -> None:
 
 def test_nothing_seen_is_zero_and_not_an_error() -> None:
     s = Summary()
-    assert (s.step, s.examples_per_s, s.steps_per_s, s.bytes_sent) == (0, 0.0, 0.0, 0)
-    assert set(s.shares.values()) == {0.0}
+    assert (s.step, s.speed.examples_per_s, s.steps_per_s, s.total.bytes_sent) == (0, 0.0, 0.0, 0)
+    assert set(s.total.shares.values()) == {0.0}
     assert math.isnan(s.loss)
     assert s.curve.points == []
 
@@ -124,7 +124,7 @@ def test_a_restart_forgets_what_came_after_its_step_but_not_the_work() -> None:
     assert s.evals == [(2, {"loss": 4.5, "accuracy": 0.5})]
     s.add(ticks(0, 3, [3.0, 2.0], bytes_sent=20))
     assert s.curve.points == [5.0, 4.0, 3.0, 2.0]
-    assert (s.members["worker", 0].steps, s.bytes_sent) == (6, 60)
+    assert (s.members["worker", 0].steps, s.total.bytes_sent) == (6, 60)
 
 
 def test_a_resumed_run_begins_at_its_step() -> None:
@@ -157,7 +157,7 @@ def test_curve_points_are_the_means_of_equal_stretches(values: list[float]) -> N
     curve = Curve(max_points=8)
     for value in values:
         curve.add(value)
-    n = curve.stretch
+    n = curve.bin_size
     truth = [sum(values[i : i + n]) / len(values[i : i + n]) for i in range(0, len(values), n)]
     assert curve.points == pytest.approx(truth, abs=1e-9)
     assert len(curve.points) <= 8
@@ -171,8 +171,8 @@ def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, ke
         curve.add(3.0)
     curve.truncate(kept)
     left = min(kept, length)
-    assert len(curve.points) == math.ceil(left / curve.stretch)
-    for _ in range(curve.stretch * (len(curve.points)) - left):
+    assert len(curve.points) == math.ceil(left / curve.bin_size)
+    for _ in range(curve.bin_size * (len(curve.points)) - left):
         curve.add(3.0)
     assert curve.points == pytest.approx([3.0] * len(curve.points))
 

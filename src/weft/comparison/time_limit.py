@@ -41,10 +41,8 @@ def was_stopped(
     """
     if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
         return False
-    reader = TrialReader()
-    for event in filter(None, map(convert, read_events(events))):
-        reader.add(event)
-    return bool(reader.evaluations and reader.workers) and should_stop(reader.trial())
+    reader = TrialReader(filter(None, map(convert, read_events(events))))
+    return bool(reader.evals and reader.workers) and should_stop(reader.trial())
 
 
 class TimeLimit(Progress):

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import bisect
 import math
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any
 
-from weft.events import Event, losses_of
+from weft.events import Event, number
 from weft.report.formatting import (
     format_bytes,
     format_members,
@@ -20,10 +21,7 @@ from weft.report.formatting import (
     format_seconds,
     format_view,
 )
-from weft.report.summary import SHARES, number
-
-Who = tuple[str, int]  # role, member
-Outcome = Literal["finished", "failed", "stopped", "going", "lost"]
+from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
 
 
 @dataclass
@@ -46,23 +44,14 @@ class Tick:
 
 
 @dataclass
-class Member:
+class Member(MemberTotals):
+    """The totals and the individual reports of one process."""
+
     ticks: list[Tick] = field(default_factory=list)
     usage: list[tuple[float, dict[str, Any]]] = field(default_factory=list)
-    sent: dict[str, float] = field(default_factory=dict)  # bytes by group, if the process is in several groups
+    sent: Counter[str] = field(default_factory=Counter)  # bytes by group, if the process is in several groups
     memory: dict[str, Any] = field(default_factory=dict)  # the newest "memory" event
-    marked: float = 0.0  # the end of its last reported interval
-
-    def total(self, share: str) -> float:
-        return sum(t.seconds[share] for t in self.ticks)
-
-    @property
-    def num_bytes(self) -> float:
-        return sum(t.num_bytes for t in self.ticks)
-
-    @property
-    def steps(self) -> int:
-        return sum(t.steps for t in self.ticks)
+    reported_s: float = 0.0  # the end of its last reported interval
 
     def peak(self, key: str) -> float:
         """Return the maximum of ``key`` over the "usage" events, or 0 if none has it."""
@@ -90,121 +79,121 @@ class StepSeries:
     def put(self, step: int, value: float) -> None:
         """Insert a value in step order, replacing any earlier value for the same step."""
         place = slice(bisect.bisect_left(self.steps, step), bisect.bisect_right(self.steps, step))
-        self.steps[place], self.values[place] = [step], [value]
+        self.steps[place] = [step]
+        self.values[place] = [value]
 
-    def cut(self, step: int) -> StepSeries:
+    def pop_after(self, step: int) -> StepSeries:
         """Remove and return the values after ``step``."""
-        kept = sum(1 for s in self.steps if s <= step)
+        kept = bisect.bisect_right(self.steps, step)
         rest = StepSeries(self.steps[kept:], self.values[kept:])
         del self.steps[kept:], self.values[kept:]
         return rest
 
 
-class History:
-    """The time series and notable events of a run. Add events in order. Unknown kinds are ignored."""
+class History(RunState):
+    """The state of a run, with its complete time series and its notable events."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
+        super().__init__()
         self.loss = StepSeries()  # training loss by step
         self.undone: list[StepSeries] = []  # the losses of steps that a restart or resume rolled back
         self.evals: dict[str, StepSeries] = {}  # by metric
         self.logged: dict[str, StepSeries] = {}  # the values that a script passed to run.log, by name
-        self.members: dict[Who, Member] = {}
+        self.members = defaultdict[MemberKey, Member](Member)
         self.marks: list[Mark] = []
         self.started_at: float | None = None  # wall-clock time
-        self.ended_at = 0.0
-        self.seconds = 0.0  # active time
         self.launches = 0
-        self.failure: Event | None = None  # the failure that ended the run
-        self.last: Literal["", "finished", "stopped", "failed"] = ""
-        self._paused = 0.0
-        self._loss_step = self._tick_step = 0
         for event in events:
             self.add(event)
 
-    @property
-    def step(self) -> int:
-        return self._loss_step if self.loss.steps else self._tick_step  # a script's own loop reports no losses
-
     def add(self, event: Event) -> None:
+        super().add(event)
         if self.started_at is None:
-            self.started_at = self.ended_at = event.time
-        if event.kind == "plan":
-            if self.launches:
-                self._paused += max(0.0, event.time - self.ended_at)
-            self.launches += 1
-            self.last, self.failure = "", None
-        self.ended_at = max(self.ended_at, event.time)
-        now = event.time - self.started_at - self._paused
-        self.seconds = max(self.seconds, now)
+            self.started_at = event.time
+
+        # Extend the time series.
         values = event.values
-        for step, loss in losses_of(event):
-            if step > self._loss_step:  # all ranks report the same loss
-                self.loss.steps.append(step)
-                self.loss.values.append(loss)
-                self._loss_step = step
+        sender = (event.role, event.member)
         match event.kind:
+            case "plan":
+                self.launches += 1
             case "started":
-                self._member(event).marked = now
+                self.members[sender].reported_s = self.event_s
             case "ticks":
-                self._add_ticks(event, now)
+                self._add_ticks(self.members[sender], event)
             case "usage":
-                self._member(event).usage.append((now, values))
+                self.members[sender].usage.append((self.event_s, values))
             case "memory":
-                self._member(event).memory = values
+                self.members[sender].memory = values
             case "eval":
                 for name, value in values.items():
-                    stretch = self.evals.setdefault(name, StepSeries())
-                    stretch.cut(event.step - 1)
-                    stretch.steps.append(event.step)
-                    stretch.values.append(number(value))
+                    series = self.evals.setdefault(name, StepSeries())
+                    series.pop_after(event.step)  # a newly elected server may be behind the lost one
+                    series.put(event.step, number(value))
             case "log":
                 for name, value in values.items():
                     self.logged.setdefault(name, StepSeries()).put(event.step, number(value))
-            case "resumed":
-                self._roll_back_to(values["step"])
-            case "restarted":
-                self._roll_back_to(values["from_step"])
-                self.last, self.failure = "", None
-            case "failed":
-                self.last, self.failure = "failed", event
-            case "stopped":
-                self.last = "stopped"
-            case "finished":
-                self.last = "finished"
-        if (text := describe(event)) is not None:
-            who = format_members(event.role, [event.member])
-            self.marks.append(Mark(now, event.step, event.kind, who, text))
 
-    def outcome(self, writer: int | None) -> Outcome:
-        """Return the state of the run.
+        # Add a row to the event table.
+        text = describe(event)
+        if text is not None:
+            mark = Mark(
+                time=self.event_s,
+                step=event.step,
+                kind=event.kind,
+                who=format_members(event.role, [event.member]),
+                text=text,
+            )
+            self.marks.append(mark)
+
+    def _add_loss(self, step: int, loss: float) -> None:
+        self.loss.steps.append(step)
+        self.loss.values.append(loss)
+
+    def _add_ticks(self, member: Member, event: Event) -> None:
+        values = event.values
+        seconds = activity_seconds(event)
+        end = self.event_s
+        begin = max(member.reported_s, end - sum(seconds.values()))  # any gap was spent evaluating or saving
+        tick = Tick(
+            begin=min(begin, end),
+            end=end,
+            seconds=seconds,
+            num_bytes=values.get("bytes_sent") or 0,
+            steps=values["last"] - values["first"] + 1,
+        )
+        member.add(event)
+        member.ticks.append(tick)
+        member.sent.update(values.get("sent"))
+        member.reported_s = end
+
+    def rewind(self, step: int) -> None:
+        super().rewind(step)
+        undone = self.loss.pop_after(step)
+        if undone.steps:
+            self.undone.append(undone)
+        for series in (*self.evals.values(), *self.logged.values()):
+            series.pop_after(step)
+
+    @property
+    def completed_step(self) -> int:
+        """The last step whose loss is known. A script reports no losses, so its furthest step counts."""
+        return self.loss_step if self.loss.steps else self.step
+
+    @property
+    def failure(self) -> Event | None:
+        """The failure that ended the run."""
+        return self.failures[-1] if self.failures else None
+
+    def outcome(self, writer: int | None) -> str:
+        """Return "finished", "failed", "stopped", "going" or "lost".
 
         ``writer`` is the pid of the launcher that holds the run folder, or None if no launcher does. A run is "lost" if
         its launcher exited without recording how the run ended.
         """
-        if writer is not None and self.last != "finished":
+        if writer is not None and self.status != "finished":
             return "going"
-        return self.last or "lost"
-
-    def _member(self, event: Event) -> Member:
-        return self.members.setdefault((event.role, event.member), Member())
-
-    def _add_ticks(self, event: Event, now: float) -> None:
-        values, member = event.values, self._member(event)
-        seconds = {name: max(0.0, values.get(key) or 0.0) for name, key in SHARES.items()}
-        begin = min(now, max(member.marked, now - sum(seconds.values())))  # any gap was spent evaluating or saving
-        steps = values["last"] - values["first"] + 1
-        member.ticks.append(Tick(begin, now, seconds, values.get("bytes_sent") or 0, steps))
-        for group, num_bytes in values.get("sent", {}).items():
-            member.sent[group] = member.sent.get(group, 0) + num_bytes
-        member.marked = now
-        self._tick_step = max(self._tick_step, values["last"])
-
-    def _roll_back_to(self, step: int) -> None:
-        if (undone := self.loss.cut(step)).steps:
-            self.undone.append(undone)
-        for stretch in (*self.evals.values(), *self.logged.values()):
-            stretch.cut(step)
-        self._loss_step = self._tick_step = step
+        return self.status or "lost"
 
 
 def describe(event: Event) -> str | None:
@@ -262,33 +251,31 @@ def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[flo
     """
     if len(xs) <= 3 * buckets:
         return list(xs), list(ys)
-    low, width = xs[0], (xs[-1] - xs[0]) / buckets or 1.0
-    kept = {0, len(xs) - 1}
-    best: dict[int, list[int]] = {}
-    for i, (x, y) in enumerate(zip(xs, ys)):
-        b = min(buckets - 1, int((x - low) / width))
-        if not math.isfinite(y):
-            best.setdefault(b, [-1, -1, -1])[2] = i
-            continue
-        found = best.setdefault(b, [-1, -1, -1])
-        if found[0] < 0 or y < ys[found[0]]:
-            found[0] = i
-        if found[1] < 0 or y > ys[found[1]]:
-            found[1] = i
-    for found in best.values():
-        kept.update(i for i in found if i >= 0)
+    width = (xs[-1] - xs[0]) / buckets or 1.0
+    finite = defaultdict[int, list[int]](list)  # indices by interval
+    non_finite = {}  # one index by interval
+    for i, x in enumerate(xs):
+        bucket = min(buckets - 1, int((x - xs[0]) / width))
+        if math.isfinite(ys[i]):
+            finite[bucket].append(i)
+        else:
+            non_finite[bucket] = i
+    kept = {0, len(xs) - 1, *non_finite.values()}
+    for indices in finite.values():
+        kept.add(min(indices, key=ys.__getitem__))
+        kept.add(max(indices, key=ys.__getitem__))
     order = sorted(kept)
     return [xs[i] for i in order], [ys[i] for i in order]
 
 
 def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
     """Smooth a series by averaging consecutive points into at most ``buckets`` points. Non-finite y are ignored."""
-    per = math.ceil(len(xs) / buckets)
+    size = math.ceil(len(xs) / buckets)
     out_x: list[float] = []
     out_y: list[float] = []
-    for start in range(0, len(xs), per):
-        finite = [y for y in ys[start : start + per] if math.isfinite(y)]
-        piece = xs[start : start + per]
+    for start in range(0, len(xs), size):
+        finite = [y for y in ys[start : start + size] if math.isfinite(y)]
+        piece = xs[start : start + size]
         out_x.append((piece[0] + piece[-1]) / 2)
         out_y.append(sum(finite) / len(finite) if finite else math.nan)
     return out_x, out_y

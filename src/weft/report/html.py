@@ -16,7 +16,7 @@ from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_count, format_members, format_metric, format_seconds
-from weft.report.history import History, Member, Outcome, Who
+from weft.report.history import History, Member
 from weft.report.page.event_table import event_table
 from weft.report.page.learning_curves import learning_curves
 from weft.report.page.pattern_sections import pattern_sections, render_section
@@ -26,7 +26,7 @@ from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
-from weft.report.summary import SHARES
+from weft.report.run_state import MemberKey
 from weft.report.templating import render_template
 from weft.serialization.bounded_json import decode_json
 from weft.utils.safe_text import HIDDEN
@@ -34,7 +34,7 @@ from weft.utils.shell_commands import weft_command
 from weft.version import __version__
 
 MAX_LOGGED_FACTS = 6
-OUTCOMES: dict[Outcome, str] = {
+OUTCOMES = {
     "finished": "finished",
     "failed": "failed",
     "stopped": "interrupted",
@@ -129,25 +129,25 @@ class Page:
         """A short description of the outcome."""
         h, of = self.history, self._of_steps
         own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
-        go_on = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
+        resume_hint = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
                 if why := self.result.get("ended_early"):
-                    return f"Training ended early at step {h.step:,}{of}: {why}."
-                return f"Completed all {h.step:,} steps in {format_seconds(h.seconds)}."
+                    return f"Training ended early at step {h.completed_step:,}{of}: {why}."
+                return f"Completed all {h.completed_step:,} steps in {format_seconds(h.seconds)}."
             case "going":
-                return f"As of {self.made}, the run is at step {h.step:,}{of} (pid {self.writer})."
+                return f"As of {self.made}, the run is at step {h.completed_step:,}{of} (pid {self.writer})."
             case "stopped":
-                return f"The run was stopped{'' if own_loop else ' and saved'} at step {h.step:,}{of}.{go_on}"
+                return f"The run was stopped{'' if own_loop else ' and saved'} at step {h.completed_step:,}{of}.{resume_hint}"
             case "failed":
                 event = self.history.failure
                 assert event is not None
                 who = format_members(event.role, [event.member])
-                return f"{who} failed after step {h.step:,}{of}: {event.values['cause']}"
-            case "lost":
+                return f"{who} failed after step {h.completed_step:,}{of}: {event.values['cause']}"
+            case _:
                 return (
-                    f"The last recorded step is {h.step:,}{of}. The launcher was killed, or the machine went "
-                    f"down.{go_on}"
+                    f"The last recorded step is {h.completed_step:,}{of}. The launcher was killed, or the machine went "
+                    f"down.{resume_hint}"
                 )
 
     @property
@@ -164,15 +164,15 @@ class Page:
         h = self.history
         rows = [
             ("workers", str(self.config.workers)),
-            ("steps", f"{h.step:,}{self._of_steps}"),
+            ("steps", f"{h.completed_step:,}{self._of_steps}"),
             ("total time", format_seconds(h.seconds)),
         ]
         workers = [member for (role, _), member in self.members.items() if role == "worker"]
-        if training_s := max((sum(map(member.total, SHARES)) for member in workers), default=0.0):
+        if training_s := max((sum(member.seconds.values()) for member in workers), default=0.0):
             rows.append(("training time", format_seconds(training_s)))
-        for name, stretch in h.evals.items():
-            if stretch.values:
-                rows.append((f"validation {name}", format_metric(stretch.values[-1])))
+        for name, series in h.evals.items():
+            if series.values:
+                rows.append((f"validation {name}", format_metric(series.values[-1])))
         latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
         rows += latest[:MAX_LOGGED_FACTS]
         late = h.loss.values[-50:]
@@ -180,7 +180,7 @@ class Page:
             rows.append(("training loss", format_metric(sum(late) / len(late))))
         if self.result.get("examples_per_s"):
             rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s"))
-        rows.append(("total sent", format_bytes(sum(m.num_bytes for m in self.members.values()))))
+        rows.append(("total sent", format_bytes(h.total.bytes_sent)))
         if peak := max((m.peak("peak_rss_bytes") for m in self.members.values()), default=0.0):
             rows.append(("peak memory", f"{format_bytes(peak)} per process"))
         if step_bytes := max((m.memory.get("peak_bytes", 0) for m in self.members.values()), default=0):
@@ -214,7 +214,7 @@ class Page:
         return [*found, PageSection("config", "Configuration", format_settings(self.config))]
 
 
-def fault_timeline(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
+def fault_timeline(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
     """Render the speed of each process over time, with markers for the faults of `weft chaos` and their effects."""
     lines = [
         timeline.rate_line(format_members(role, [number]), [(t.begin, t.end, t.steps) for t in member.ticks])

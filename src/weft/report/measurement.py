@@ -8,14 +8,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from weft.config import PLAN, RunFolder
-from weft.events import Event, read_events
+from weft.events import Event, TicksPayload, payload_of, read_events
 from weft.plan import Plan
-from weft.report.summary import SHARES, Summary
+from weft.report.run_state import MemberKey, activity_seconds, discard_after
+from weft.report.summary import Summary
 from weft.serialization.bounded_json import decode_json
 
 Direction = Literal["min", "max"]
@@ -102,40 +103,27 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 def training_seconds(ticks: Event) -> float:
     """Return the duration of the steps that a "ticks" event reports."""
-    return float(sum(ticks.values.get(key, 0.0) for key in SHARES.values()))
+    return sum(activity_seconds(ticks).values())
 
 
-class ProcessProgress:
-    """The cumulative training time, examples and bytes sent of one process, recorded at each step that it reports."""
+class Cumulative(NamedTuple):
+    """The training time, examples and bytes sent of one process up to a step."""
 
-    def __init__(self) -> None:
-        self.steps, self.seconds, self.examples, self.sent = [0], [0.0], [0.0], [0.0]
+    step: float = 0
+    seconds: float = 0.0
+    examples: float = 0.0
+    sent: float = 0.0
 
-    def add(self, event: Event) -> None:
-        values = event.values
-        self.steps.append(values["last"])
-        self.seconds.append(self.seconds[-1] + training_seconds(event))
-        self.examples.append(self.examples[-1] + values.get("examples", 0))
-        self.sent.append(self.sent[-1] + values["bytes_sent"] - values.get("bytes_between", 0))
 
-    def roll_back(self, step: int) -> None:
-        """Discard the reports after ``step``, because the run repeats those steps from a checkpoint."""
-        kept = bisect_right(self.steps, step)
-        for each in (self.steps, self.seconds, self.examples, self.sent):
-            del each[kept:]
-
-    def at(self, step: int, of: list[float]) -> float:
-        """Return a cumulative total at ``step``, interpolated linearly between reports.
-
-        Args:
-            step: The training step.
-            of: The series to read: ``self.seconds``, ``self.examples`` or ``self.sent``.
-        """
-        before = max(0, bisect_right(self.steps, step) - 1)
-        if (after := before + 1) == len(self.steps) or step <= self.steps[before]:
-            return of[before]
-        share = (step - self.steps[before]) / (self.steps[after] - self.steps[before])
-        return of[before] + share * (of[after] - of[before])
+def interpolate(reports: list[Cumulative], step: int) -> Cumulative:
+    """Return a process's totals at ``step``, interpolated linearly between its reports."""
+    index = bisect_right(reports, step, key=lambda report: report.step)
+    before = reports[index - 1]
+    if index == len(reports):
+        return before
+    after = reports[index]
+    fraction = (step - before.step) / (after.step - before.step)
+    return Cumulative(*(a + fraction * (b - a) for a, b in zip(before, after)))
 
 
 def trial_of(folder: RunFolder) -> Trial:
@@ -153,58 +141,61 @@ def device_of(folder: RunFolder) -> str:
 
 
 def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
-    reader = TrialReader()
-    for event in events:
-        reader.add(event)
-    return reader.trial(run_dir)
+    return TrialReader(events).trial(run_dir)
 
 
-class TrialReader:
+class TrialReader(Summary):
     """A reader that builds a ``Trial`` from a run's events, one event at a time. The run may still be in progress."""
 
-    def __init__(self) -> None:
-        self.summary, self.courses, self.evaluations = (
-            Summary(),
-            dict[tuple[str, int], ProcessProgress](),
-            list[Event](),
-        )
+    def __init__(self, events: Iterable[Event] = ()) -> None:
+        super().__init__()
+        self.progress: dict[MemberKey, list[Cumulative]] = {}
+        for event in events:
+            self.add(event)
 
     def add(self, event: Event) -> None:
-        self.summary.add(event)
-        if event.kind == "ticks":
-            self.courses.setdefault((event.role, event.member), ProcessProgress()).add(event)
-        elif event.kind == "started" and (event.role, event.member) in self.courses:
-            self.courses[event.role, event.member].roll_back(event.step)
-        elif event.kind == "eval":
-            self.evaluations.append(event)
+        super().add(event)
+        if ticks := payload_of(event, TicksPayload):
+            reports = self.progress.setdefault((event.role, event.member), [Cumulative()])
+            _, seconds, examples, sent = reports[-1]
+            seconds += training_seconds(event)
+            examples += ticks.get("examples", 0)
+            sent += ticks["bytes_sent"] - ticks.get("bytes_between", 0)
+            reports.append(Cumulative(ticks["last"], seconds, examples, sent))
+
+    def rewind(self, step: int) -> None:
+        super().rewind(step)
+        for reports in self.progress.values():
+            discard_after(reports, step)
 
     @property
-    def workers(self) -> list[ProcessProgress]:
-        """The progress of the workers that have reported any training time."""
-        return [course for (role, _), course in self.courses.items() if role == "worker" and course.seconds[-1]]
+    def workers(self) -> list[list[Cumulative]]:
+        """The reports of the workers that have any training time."""
+        return [reports for (role, _), reports in self.progress.items() if role == "worker" and reports[-1].seconds]
 
     def trial(self, run_dir: str = "") -> Trial:
         """Return the measurements so far. At least one worker must have reported its training time."""
-        summary, courses, workers = self.summary, self.courses.values(), self.workers
-        reporter = max(courses, key=lambda course: course.examples[-1])
-        seconds = max(course.seconds[-1] for course in workers)
+        processes = self.progress.values()
+        workers = self.workers
+        reporter = max(processes, key=lambda reports: reports[-1].examples)
+        seconds = max(reports[-1].seconds for reports in workers)
         return Trial(
             run_dir=run_dir,
-            steps=summary.step,
-            examples=round(reporter.examples[-1]),
+            steps=self.step,
+            examples=round(reporter[-1].examples),
             seconds=seconds,
-            examples_per_s=reporter.examples[-1] / seconds,
-            bytes_per_worker=sum(course.sent[-1] for course in workers) / len(workers),
-            peak_memory=max(summary.memory.values(), default=0),
-            time=summary.shares,
+            examples_per_s=reporter[-1].examples / seconds,
+            bytes_per_worker=sum(reports[-1].sent for reports in workers) / len(workers),
+            peak_memory=max(self.memory.values(), default=0),
+            time=self.total.shares,
             evaluations=[
                 Evaluation(
-                    step=event.step,
-                    examples=round(reporter.at(event.step, reporter.examples)),
-                    seconds=max(course.at(event.step, course.seconds) for course in workers),
-                    bytes=round(sum(course.at(event.step, course.sent) for course in courses)),
-                    metrics={n: v for n, v in event.values.items() if v is not None and math.isfinite(v)},
+                    step=step,
+                    examples=round(interpolate(reporter, step).examples),
+                    seconds=max(interpolate(reports, step).seconds for reports in workers),
+                    bytes=round(sum(interpolate(reports, step).sent for reports in processes)),
+                    metrics={name: value for name, value in metrics.items() if math.isfinite(value)},
                 )
-                for event in self.evaluations
+                for step, metrics in self.evals
             ],
         )

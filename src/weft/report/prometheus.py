@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from weft.errors import AddressInUse, ConfigError
-from weft.events import Event, losses_of
+from weft.events import Event, losses_of, number
 from weft.plan import Plan
-from weft.report.summary import SHARES, number
+from weft.report.run_state import RunState, activity_seconds
 
 try:
     from prometheus_client import CollectorRegistry, Counter, Gauge, Info, start_http_server
@@ -50,46 +50,34 @@ class MetricsServer:
         self._rss = Gauge("weft_rss_bytes", "Resident memory of the process", MEMBER, registry=registry)
         self._gpu = Gauge("weft_gpu_bytes", "GPU memory reserved by the process", MEMBER, registry=registry)
         self._events = Counter("weft_events", "Events by kind", ["kind"], registry=registry)
-        # Every process reports the global number of examples, so only this one is counted.
-        self._first: tuple[str, int] | None = None
+        self._state = RunState()
 
     def on_plan(self, plan: Plan) -> None:
         self._info.info({"task": plan.task, "pattern": plan.pattern, "cluster": plan.cluster})
         self._steps.set(plan.steps)
 
     def on_event(self, event: Event) -> None:
-        values, who = event.values, (event.role, str(event.member))
+        values, sender = event.values, (event.role, str(event.member))
+        self._state.add(event)
+        self._step.set(self._state.step)
         self._events.labels(event.kind).inc()
         for _, loss in losses_of(event):
             self._loss.set(loss)
         match event.kind:
             case "ticks":
-                self._on_ticks(event, who)
+                self._sent.labels(*sender).inc(values.get("bytes_sent", 0))
+                for name, seconds in activity_seconds(event).items():
+                    self._seconds.labels(*sender, name).inc(seconds)
+                if event.member == self._state.speed.reporter:  # several processes report the same examples
+                    self._examples.inc(values.get("examples", 0))
             case "eval":
                 for name, value in values.items():
                     self._eval.labels(name).set(number(value))
             case "usage":
-                self._cpu.labels(*who).set(values["cpu_percent"])
-                self._rss.labels(*who).set(values["rss_bytes"])
+                self._cpu.labels(*sender).set(values["cpu_percent"])
+                self._rss.labels(*sender).set(values["rss_bytes"])
                 if "gpu_bytes" in values:
-                    self._gpu.labels(*who).set(values["gpu_bytes"])
-            case "view":
-                self._first = (event.role, values["lead"])
-            case "resumed":
-                self._step.set(values["step"])
-            case "restarted":
-                self._step.set(values["from_step"])
-
-    def _on_ticks(self, event: Event, who: tuple[str, str]) -> None:
-        values = event.values
-        self._sent.labels(*who).inc(values.get("bytes_sent", 0))
-        for name, key in SHARES.items():
-            self._seconds.labels(*who, name).inc(max(0.0, values.get(key, 0.0)))
-        if values.get("examples"):  # with parameter servers, only the lead server reports examples
-            self._first = self._first or (event.role, event.member)
-        if self._first == (event.role, event.member):
-            self._examples.inc(values.get("examples", 0))
-            self._step.set(values["last"])
+                    self._gpu.labels(*sender).set(values["gpu_bytes"])
 
     def close(self) -> None:
         self._server.shutdown()

@@ -23,7 +23,7 @@ from rich.text import Text
 
 from weft.cost import SAME_MEMORY
 from weft.errors import Interrupted, MemberFailed, WeftError
-from weft.events import Event
+from weft.events import AgreedPayload, Event, PrivacyPayload, SitesPayload, number
 from weft.plan import Plan
 from weft.report.formatting import (
     format_bytes,
@@ -39,7 +39,8 @@ from weft.report.formatting import (
     plan_size,
 )
 from weft.report.lines import LineBuffer
-from weft.report.summary import RESULT_KEYS, SHARES, Summary, number
+from weft.report.run_state import SHARES
+from weft.report.summary import RESULT_KEYS, Summary
 from weft.report.widgets import SHARE_STYLES, Curve, LabeledRows, Progress, share_bar
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
@@ -47,6 +48,7 @@ from weft.utils.tracebacks import is_library
 
 T = TypeVar("T")
 K = TypeVar("K")
+Rows = list[tuple[str, RenderableType]]  # (label, content)
 
 REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
@@ -65,22 +67,20 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
-    takes: list[tuple[str, RenderableType]] = [
+    takes: Rows = [
         *_member_facts(plan),
         *_link_facts(plan, brief),
         *_memory_facts(plan, brief),
         *_step_facts(plan),
     ]
-    training: list[tuple[str, RenderableType]] = [("length", plan_length(plan)), ("checkpoints", plan.checkpoints)]
-    notes: list[tuple[str, RenderableType]] = [("note", note) for note in plan.notes]
+    training: Rows = [("length", plan_length(plan)), ("checkpoints", plan.checkpoints)]
+    notes: Rows = [("note", note) for note in plan.notes]
     if brief:
         if plan.choices:
             chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
             training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
         return Group(*head, LabeledRows([*takes, *training, *notes]))
-    reasons: list[tuple[str, RenderableType]] = [
-        ("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()
-    ]
+    reasons: Rows = [("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()]
     return Group(
         *head,
         LabeledRows(plan.answers.items()),
@@ -91,7 +91,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     )
 
 
-def _member_facts(plan: Plan) -> list[tuple[str, str]]:
+def _member_facts(plan: Plan) -> Rows:
     """Return the plan's rows about processes. Processes with the same role, device and workload share a row."""
     alike = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
@@ -103,9 +103,9 @@ def _member_facts(plan: Plan) -> list[tuple[str, str]]:
     ]
 
 
-def _link_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
+def _link_facts(plan: Plan, brief: bool) -> Rows:
     alike = _group_by(plan.links, lambda link: (link.transport, link.bytes_per_step, link.what))
-    rows = []
+    rows: Rows = []
     for (transport, num_bytes, what), links in alike.items():
         who = links[0].members
         if len(links) > 1:
@@ -119,9 +119,9 @@ def _link_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
     return rows
 
 
-def _memory_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
+def _memory_facts(plan: Plan, brief: bool) -> Rows:
     alike = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
-    rows = []
+    rows: Rows = []
     for (role, memory), members in alike.items():
         who = "per process" if len(alike) == 1 else format_members(role, [m.member for m in members])
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
@@ -129,7 +129,7 @@ def _memory_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
     return rows
 
 
-def _step_facts(plan: Plan) -> list[tuple[str, Text]]:
+def _step_facts(plan: Plan) -> Rows:
     if plan.step is None:
         return []
     parts = " + ".join(f"{what} {format_seconds(seconds)}" for what, seconds in plan.step.seconds.items() if seconds)
@@ -212,7 +212,7 @@ class LiveView:
         elif not self._live and waited >= LINE_EVERY_S:
             for member, line in self._lines.unfinished.items():
                 self._print_output(member, line)
-            if self.summary.members or self.summary.missing_workers or self.summary.sites:
+            if self.summary.members or self.summary.missing_workers or self.summary.latest(SitesPayload):
                 self._print_plain(self._line())
             self._shown = self._clock()
 
@@ -274,22 +274,23 @@ class LiveView:
 
     def _line(self) -> str:
         s = self.summary
+        sites, privacy = s.latest(SitesPayload), s.latest(PrivacyPayload)
         progress = f"step {s.step}/{self.plan.steps} ({format_share(s.step / max(1, self.plan.steps))})"
         if s.missing_workers:
             return f"{progress}  {self._waiting()}"
-        if s.sites is not None and not s.members:
-            return f"{progress}  {_sites(s.sites)}"
+        if sites and not s.members:
+            return f"{progress}  {_sites(sites)}"
         parts = [
             progress,
             *([f"loss {format_metric(s.loss)}"] if s.has_loss else []),
-            *([_spent(s.privacy)] if s.privacy else []),
-            f"{format_count(s.examples_per_s)} examples/s",
-            _shares_text(s.shares).plain,
+            *([_spent(privacy)] if privacy else []),
+            f"{format_count(s.speed.examples_per_s)} examples/s",
+            _shares_text(s.total.shares).plain,
         ]
-        if s.agreed is not None:
-            parts.append(f"consensus distance {format_metric(number(s.agreed.values['distance']))}")
-        if s.sites is not None:
-            parts[-1] = _sites(s.sites)
+        if agreed := s.latest(AgreedPayload):
+            parts.append(f"consensus distance {format_metric(number(agreed['distance']))}")
+        if sites:
+            parts[-1] = _sites(sites)
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
 
     def _waiting(self) -> str:
@@ -307,31 +308,32 @@ class LiveView:
 
     def _render(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
+        sites, privacy = s.latest(SitesPayload), s.latest(PrivacyPayload)
         title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim"))
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
-        if s.sites is not None and not s.members:
-            return Group(title, Text(_sites(s.sites), "yellow"))
+        if sites and not s.members:
+            return Group(title, Text(_sites(sites), "yellow"))
         if not s.members:
             up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} processes are up", "dim")
             return Group(title, up, *self._unfinished())
         done = format_share(s.step / max(1, steps))
         left = self._left()
-        rows: list[tuple[str, RenderableType]] = [
+        rows: Rows = [
             ("step", Progress(s.step, steps, f"{done}  {left} left" if left else done)),
             *([("loss", Curve(s.curve.points, 2, s.loss))] if s.has_loss else []),
-            *([("privacy", _spent(s.privacy))] if s.privacy else []),
+            *([("privacy", _spent(privacy))] if privacy else []),
         ]
         if s.evals:
             at, metrics = s.evals[-1]
             rows.append(("validation", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
-        speed = f"{format_count(s.examples_per_s)} examples/s"
+        speed = f"{format_count(s.speed.examples_per_s)} examples/s"
         rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
-        if s.agreed is not None:
-            rows.append(("peers", _agreement(s.agreed)))
-        if s.sites is not None:
-            rows.append(("sites", _sites(s.sites)))
+        if agreed := s.latest(AgreedPayload):
+            rows.append(("peers", _agreement(agreed)))
+        if sites:
+            rows.append(("sites", _sites(sites)))
         if s.balances:
             rows.append(("local batch", _shares_of_batch(s)))
         return Group(title, LabeledRows(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
@@ -397,7 +399,7 @@ class _MemberShares:
         members = sorted(self.summary.members.items())
         rows: list[tuple[str, dict[str, float]]] = []
         if len(members) > MAX_ROWS:
-            rows.append((f"mean of {len(members)}", self.summary.shares))
+            rows.append((f"mean of {len(members)}", self.summary.total.shares))
             members = sorted(members, key=lambda item: item[1].shares["waiting"])[: MAX_ROWS - 1]
         rows += [(f"{role} {member}", totals.shares) for (role, member), totals in members]
         margin = max(len(label) for label, _ in rows) + 2
@@ -417,9 +419,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
-    if summary.privacy is not None:
+    if privacy := summary.latest(PrivacyPayload):
         metrics.pop("epsilon", None)
-    rows: list[tuple[str, RenderableType]] = [("validation", Text(_metrics(metrics), "bold"))]
+    rows: Rows = [("validation", Text(_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):
@@ -430,17 +432,15 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
     if summary.has_loss:
         rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
-    if summary.privacy is not None:
-        rows.append(
-            ("privacy", Text.assemble((_spent(summary.privacy), "bold"), " · validation metrics are not private"))
-        )
+    if privacy:
+        rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     rows += _speed(result)
     if summary.members:
-        rows += [("time", _shares_text(summary.shares)), ("sent", _sent(summary))]
+        rows += [("time", _shares_text(summary.total.shares)), ("sent", _sent(summary))]
     if summary.memory:
         rows.append(("memory", _memory(summary, plan)))
-    if summary.agreed is not None:
-        rows.append(("peers", _agreement(summary.agreed)))
+    if agreed := summary.latest(AgreedPayload):
+        rows.append(("peers", _agreement(agreed)))
     if summary.balances:
         rows.append(("local batch", _shares_of_batch(summary)))
     if result.get("equivalence"):
@@ -460,14 +460,14 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
     return bool(result["steps"] >= plan.steps or result.get("ended_early"))
 
 
-def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _speed(result: Mapping[str, Any]) -> Rows:
     """Return the summary rows for duration and throughput.
 
     For a resumed run, the first row covers the whole run, and the throughput covers only the steps since the resume.
     """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
-    rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
+    rows: Rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
     if begun:
         whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
         rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]
@@ -487,18 +487,16 @@ def _note(name: str, value: float, loss: float) -> str:
     return f"{abs(gap):.2f} {'below' if gap >= 0 else 'ABOVE'} {text}" if math.isfinite(gap) else text
 
 
-def _sites(status: Event) -> str:
-    connected, waiting = (", ".join(status.values[key]) for key in ("connected", "waiting"))
+def _sites(sites: SitesPayload) -> str:
+    connected, waiting = ", ".join(sites["connected"]), ", ".join(sites["waiting"])
     return f"connected: {connected or 'none'}" + f" · waiting for: {waiting}" * bool(waiting)
 
 
-def _spent(privacy: Event) -> str:
-    values = privacy.values
+def _spent(values: PrivacyPayload) -> str:
     return f"epsilon {values['epsilon']:.3f} of {values['budget']:g} spent, delta {values['delta']:g}"
 
 
-def _agreement(agreed: Event) -> str:
-    values = agreed.values
+def _agreement(values: AgreedPayload) -> str:
     distance = format_metric(number(values["distance"]))
     return (
         f"consensus distance {distance} at step {values['at']} · all {values['peers']} agree on the averaged model, "
@@ -510,7 +508,7 @@ def _sent(summary: Summary) -> str:
     each = [m.bytes_per_step for m in summary.members.values()]
     least, most = format_bytes(min(each)), format_bytes(max(each))
     between = least if least == most else f"{least} to {most}"
-    return f"{format_bytes(summary.bytes_sent)} total · {between} per process per step"
+    return f"{format_bytes(summary.total.bytes_sent)} total · {between} per process per step"
 
 
 def _memory(summary: Summary, plan: Plan) -> str:

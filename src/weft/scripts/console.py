@@ -14,7 +14,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.exporters import Silent
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
-from weft.report.summary import Summary, number
+from weft.report.summary import Summary
 from weft.scripts.metrics import main_metric
 from weft.scripts.spec import say
 from weft.utils.safe_text import sanitize
@@ -52,7 +52,7 @@ class ScriptConsole(Warnings):
     """
 
     def __init__(self) -> None:
-        self.summary, self.logged = Summary(), dict[str, float]()
+        self.summary = Summary()
         self.plan: Plan | None = None
         self._is_live = os.isatty(2) and os.environ.get("TERM", "dumb") != "dumb"
         self._rows, self._drawn_s = 0, 0.0  # the terminal's height while the status line is shown
@@ -75,8 +75,6 @@ class ScriptConsole(Warnings):
     def on_event(self, event: Event) -> None:
         super().on_event(event)
         self.summary.add(event)
-        if event.kind == "log":
-            self.logged |= event.values
 
     def on_idle(self) -> None:
         if not self._is_live or not self.summary.members or time.monotonic() - self._drawn_s < REFRESH_S:
@@ -92,13 +90,13 @@ class ScriptConsole(Warnings):
 
     def status(self) -> str:
         assert self.plan is not None
-        summary, name = self.summary, main_metric(self.logged)
-        metric = [f"{name} {format_metric(number(self.logged[name]))}"] if name else []
-        parts = [f"step {summary.step}", f"{format_count(summary.examples_per_s)} examples/s", *metric]
+        summary, name = self.summary, main_metric(self.summary.script_metrics)
+        metric = [f"{name} {format_metric(summary.script_metrics[name])}"] if name else []
+        parts = [f"step {summary.step}", f"{format_count(summary.speed.examples_per_s)} examples/s", *metric]
         return " · ".join([self.plan.pattern, *parts, self._shares(), self._sent()])
 
     def _shares(self) -> str:
-        return " ".join(f"{name} {format_share(x)}" for name, x in self.summary.shares.items() if x >= 0.005)
+        return " ".join(f"{name} {format_share(x)}" for name, x in self.summary.total.shares.items() if x >= 0.005)
 
     def _sent(self) -> str:
         each = max(member.bytes_per_step for member in self.summary.members.values())

@@ -15,15 +15,15 @@ from typing import Any
 import msgspec
 
 from weft.config import PLAN, RESULT, Config, RunFolder
-from weft.driver.supervision.bottleneck import Setting, diagnose
-from weft.driver.supervision.results import RunResult, Totals
+from weft.driver.supervision.bottleneck import RunSetup, diagnose
+from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.run_log import RunLog
 from weft.errors import Interrupted, RunFolderError
 from weft.events import Event, EventLog, read_events
 from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
 from weft.report.exporters import Observer, exported
-from weft.report.summary import number
+from weft.report.totals import Totals
 from weft.scripts.request import SUPPORTED_OPTIONS
 
 
@@ -48,18 +48,22 @@ class ScriptLog(RunLog):
 
     Attributes:
         begin: The latest ``Begin`` message, if any.
-        logged: The latest value of each metric.
         result: The result, after ``close`` without an error.
     """
 
     def __init__(self, folder: RunFolder, observer: Observer) -> None:
         super().__init__(folder, observer, Totals(0))
         self.begin: Begin | None = None
-        self.logged: dict[str, float] = {}
         self.result: RunResult | None = None
         self._main, self._exporters = observer, contextlib.ExitStack()
         self._early: list[Event] | None = []
-        self._offset, self._has_failed, self._started_s = 0, False, time.monotonic()
+        self._offset = 0
+        self._started_s = time.monotonic()
+
+    @property
+    def logged(self) -> dict[str, float]:
+        """The latest value of each metric."""
+        return self.totals.script_metrics
 
     def on_message(self, message: dict[str, Any]) -> None:
         if "begin" in message:
@@ -107,10 +111,6 @@ class ScriptLog(RunLog):
         if self._offset and event.role == "worker" and event.kind != "failed":
             steps = {name: event.values[name] + self._offset for name in ("first", "last") if event.kind == "ticks"}
             event = msgspec.structs.replace(event, step=event.step + self._offset, values=event.values | steps)
-        if event.kind in ("failed", "plan"):
-            self._has_failed = event.kind == "failed"
-        if event.kind == "log":
-            self.logged |= {name: number(value) for name, value in event.values.items()}
         super().on_event(event)
 
     def close(self, error: BaseException | None) -> None:
@@ -126,14 +126,14 @@ class ScriptLog(RunLog):
                 self.tell("finished", seconds=self.result.seconds, metrics=self.logged)
             elif isinstance(error, KeyboardInterrupt | Interrupted):
                 self.tell("stopped", reason="asked to")
-            elif not self._has_failed:
+            elif not self.totals.failures:
                 values = {"cause": f"{type(error).__name__}: {error}", "traceback": ""}
                 self.on_event(Event(kind="failed", member=0, step=self.totals.step, values=values))
 
     def _result(self, begin: Begin) -> RunResult:
         config, totals, bottleneck = begin.config, self.totals, ""
         if len(totals.spent) == config.workers and (transport := begin.plan.choices["link"]):
-            setting = Setting(
+            setting = RunSetup(
                 transport=transport,
                 cores=max(1, int(usable_cores())),
                 threads=config.threads,
@@ -141,15 +141,19 @@ class ScriptLog(RunLog):
                 patterns=SUPPORTED_OPTIONS,
                 is_script=True,
             )
-            bottleneck = diagnose([spent for _, spent in sorted(totals.spent.items())], setting).text
+            bottleneck = diagnose(totals.workers, setting).text
         return RunResult(
             loss=self.logged.get("loss", math.nan),
             train_loss=math.nan,
-            metrics={name: value for name, value in self.logged.items() if name not in RunResult.__dataclass_fields__},
+            metrics={
+                name: value
+                for name, value in self.logged.items()
+                if name not in RunResult.__dataclass_fields__
+            },
             steps=totals.step,
             seconds=time.monotonic() - self._started_s,
             examples_per_s=totals.speed.examples_per_s,
-            bytes_sent=totals.bytes_sent,
+            bytes_sent=int(totals.total.bytes_sent),
             world=config.workers,
             run_dir=str(self.folder.path),
             bottleneck=bottleneck,

@@ -14,9 +14,9 @@ import msgspec
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.errors import ConfigError, Incompatible
-from weft.events import read_events
+from weft.events import number, read_events
 from weft.report.exporters import Observer, Silent
-from weft.report.summary import Curve, number
+from weft.report.summary import Curve
 from weft.scripts.launcher import check_script
 from weft.scripts.metrics import direction_of, main_metric, parse_metric
 from weft.scripts.request import SUPPORTED_OPTIONS

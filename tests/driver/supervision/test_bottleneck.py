@@ -13,20 +13,21 @@ from hypothesis import strategies as st
 
 from weft.cli import app
 from weft.clusters import pick_cluster
-from weft.driver.supervision.bottleneck import Setting, WorkerTotals, diagnose
-from weft.driver.supervision.results import Totals
+from weft.driver.supervision.bottleneck import RunSetup, diagnose
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
+from weft.report.run_state import MemberTotals
+from weft.report.totals import Totals
 from weft.settings.options import describe
 
 STEPS = 100
-HERE = Setting(transport="tcp", cores=4, batch=96, patterns=("allreduce", "localsgd"), can_balance=True)
+HERE = RunSetup(transport="tcp", cores=4, batch=96, patterns=("allreduce", "localsgd"), can_balance=True)
 
 
-def worker(compute: float = 0, data: float = 0, wait: float = 0, skew: float = 0, **more: Any) -> WorkerTotals:
+def worker(compute: float = 0, data: float = 0, wait: float = 0, skew: float = 0, **more: Any) -> MemberTotals:
     """In ms a step."""
     per_step: dict[str, Any] = {"exchange": 0.0, "messages": 0, "num_bytes": 0} | more
-    return WorkerTotals(
+    return MemberTotals(
         steps=STEPS,
         compute_s=compute * STEPS / 1e3,
         data_s=data * STEPS / 1e3,
@@ -44,7 +45,7 @@ LOADER = [worker(compute=10, data=0.1, wait=30, skew=30), worker(compute=10, dat
 FAR = [worker(compute=5, wait=21, exchange=0.5, messages=4)] * 3
 THIN = [worker(compute=5, wait=1, exchange=40, messages=4, num_bytes=4_000_000)] * 2
 
-CASES: dict[str, tuple[list[WorkerTotals], Setting, str, str]] = {
+CASES: dict[str, tuple[list[MemberTotals], RunSetup, str, str]] = {
     "one worker": (
         [worker(compute=20)],
         HERE,
@@ -180,7 +181,7 @@ CASES: dict[str, tuple[list[WorkerTotals], Setting, str, str]] = {
         "nothing",
         r"compute 49%, bandwidth 19%, latency 18%, loading 15%",
     ),
-    "too short": ([WorkerTotals()], HERE, "nothing", "too few steps"),
+    "too short": ([MemberTotals()], HERE, "nothing", "too few steps"),
     "nobody": ([], HERE, "nothing", "too few steps"),
     "no time": ([worker()], HERE, "nothing", "no time was measured"),
 }
@@ -201,7 +202,7 @@ def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
     """The waiting that new shares have taken away is no bottleneck any more, however long it lasted."""
     totals = Totals(2 * STEPS + 1)
 
-    def kind_after(first: int, workers: list[WorkerTotals]) -> str:
+    def kind_after(first: int, workers: list[MemberTotals]) -> str:
         for member, spent in enumerate(workers):
             values = asdict(spent) | {"first": first, "last": first + STEPS - 1, "examples": 96 * STEPS}
             totals.add(Event(kind="ticks", member=member, step=values["last"], values=values))
@@ -219,7 +220,7 @@ TIMES = st.floats(0, 1e3)
 @given(
     st.lists(
         st.builds(
-            WorkerTotals,
+            MemberTotals,
             steps=st.integers(0, 1000),
             compute_s=TIMES,
             data_s=TIMES,
@@ -236,7 +237,7 @@ TIMES = st.floats(0, 1e3)
     TIMES,
 )
 def test_any_numbers_give_a_sentence(
-    workers: list[WorkerTotals], transport: str, balanced: bool, saving_s: float
+    workers: list[MemberTotals], transport: str, balanced: bool, saving_s: float
 ) -> None:
     setting = replace(HERE, transport=transport, balance="auto" if balanced else "none", saving_s=saving_s)
     found = diagnose(workers, setting)
@@ -249,7 +250,7 @@ def cli_options() -> set[str]:
     return {o for p in typer.main.get_command(app).commands["run"].params for o in p.opts}  # type: ignore[attr-defined]
 
 
-def assert_remedies_exist(text: str, setting: Setting, known: set[str]) -> None:
+def assert_remedies_exist(text: str, setting: RunSetup, known: set[str]) -> None:
     assert set(re.findall(r"--[a-z-]+", text)) <= known
     for value in re.findall(r"--balance (\w+)", text):
         assert value == "auto"

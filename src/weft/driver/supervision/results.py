@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,18 +11,16 @@ from typing import TYPE_CHECKING, Any
 from weft.config import RunFolder, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.bottleneck import Setting, WorkerTotals, diagnose
-from weft.events import Event, losses_of
+from weft.driver.supervision.bottleneck import RunSetup, diagnose
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
-from weft.report.summary import RESULT_KEYS, ThroughputMeter
+from weft.report.summary import RESULT_KEYS
+from weft.report.totals import Totals as Totals
 from weft.resilience.scoreboard import none_to_nan
 from weft.task import Task
 
 if TYPE_CHECKING:
     import torch
-
-TRAIN_LOSS_STEPS = 50
 
 
 @dataclass(frozen=True)
@@ -123,106 +120,15 @@ class RunResult:
 
         JSON stores NaN as null, so None is converted back to NaN.
         """
-        values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
+        values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
         own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
 
 
-class Totals:
-    """Running totals of a run's events, from which its result is built."""
-
-    def __init__(self, total_steps: int, lead: int = 0) -> None:
-        self.total_steps, self.lead = total_steps, lead
-        self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
-        self.bytes_sent = 0
-        self.metrics: dict[str, float] = {}
-        self.equivalence = ""
-        self.best: dict[str, Any] = {}  # the values of the latest "best" event
-        self.ended_early = ""
-        self.privacy: dict[str, Any] = {}  # the values of the latest "privacy" event
-        self.step = 0
-        self.spent: dict[int, WorkerTotals] = {}  # by process, excluding the warmup step 1
-        self.saving_s = 0.0
-        self.earlier_s = 0.0  # time spent before the run was resumed
-        self.speed = ThroughputMeter()
-
-    def add(self, event: Event) -> None:
-        self.speed.add(event)
-        if event.kind == "view":
-            self.lead = event.values["lead"]
-        if event.kind == "eval":
-            self.metrics = dict(event.values)
-        values = event.values
-        if event.kind == "best":
-            self.best = values
-        if event.kind == "privacy":
-            self.privacy = values
-        if event.kind == "ended_early":
-            self.ended_early, self.step = values["reason"], event.step
-        if event.kind == "equivalence":
-            self.equivalence = values["text"]
-        if event.kind == "loss" or event.member == self.lead:
-            self.losses += losses_of(event)
-        # Neither the final checkpoint nor one that is written in the background delays training.
-        if event.kind == "saved" and event.step < self.total_steps and not values.get("background"):
-            self.saving_s += values["seconds"]
-        if event.kind in ("balance", "resized"):  # diagnose the bottleneck with the new local batch sizes only
-            self.spent.clear()
-            self.saving_s = 0.0
-        if event.kind != "ticks":
-            return
-        if event.role == "worker":
-            self._add_spent(event)
-        self.bytes_sent += int(values["bytes_sent"])
-        if event.member == self.lead:
-            self.step = values["last"]
-
-    def _add_spent(self, event: Event) -> None:
-        values = event.values
-        if values["last"] == 1:
-            return
-        spent = self.spent.setdefault(event.member, WorkerTotals())
-        spent.steps += values["last"] - values["first"] + 1
-        for name in ("compute_s", "data_s", "exchange_s", "wait_s", "skew_s", "bytes_sent", "messages"):
-            setattr(spent, name, getattr(spent, name) + values.get(name, 0))
-
-    def restore_history(self, events: Iterable[Event], step: int) -> None:
-        """Restore the training losses and the elapsed time from the logged ``events`` when a run resumes at ``step``.
-
-        The byte counts and per-worker timings are not restored.
-        """
-        began = last = None
-        for event in events:
-            if event.kind == "plan" and last is not None and began is not None:
-                self.earlier_s += last - began
-            if event.kind == "plan" or began is None:
-                began = event.time
-            last = event.time
-            if event.kind in ("ticks", "loss"):
-                self.add(event)
-        self.bytes_sent, self.saving_s = 0, 0.0
-        self.spent.clear()
-        self.speed = ThroughputMeter()  # the worker whose examples it counted may no longer exist
-        self.rewind(step)
-
-    def rewind(self, step: int) -> None:
-        kept = [(s, v) for s, v in self.losses if s <= step]
-        self.losses.clear()
-        self.losses += kept
-        self.speed.reset()
-        self.step = step
-        self.best, self.ended_early = {}, ""  # both are reported again at the end
-
-    @property
-    def train_loss(self) -> float:
-        late = [v for _, v in self.losses][-TRAIN_LOSS_STEPS:]
-        return sum(late) / len(late) if late else math.nan
-
-
 def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
-    metrics = dict(totals.metrics)
+    metrics, best, privacy = (dict(totals.latest_values.get(kind, {})) for kind in ("eval", "best", "privacy"))
     loss = metrics.pop("loss", math.nan)
     return RunResult(
         loss=loss,
@@ -231,19 +137,19 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
         steps=totals.step,
         seconds=seconds,
         examples_per_s=totals.speed.examples_per_s,
-        bytes_sent=totals.bytes_sent,
+        bytes_sent=int(totals.total.bytes_sent),
         world=prepared.config.workers,
         run_dir=str(folder.path),
         bottleneck=bottleneck_of(prepared, totals),
         notes=prepared.facts.notes,
-        equivalence=totals.equivalence,
+        equivalence=totals.latest_values.get("equivalence", {}).get("text", ""),
         resumed_at=resumed_at,
         whole_seconds=totals.earlier_s + seconds,
-        best_step=totals.best.get("step", 0),
-        best_metrics=none_to_nan(totals.best.get("metrics", {})),
+        best_step=best.get("step", 0),
+        best_metrics=none_to_nan(best.get("metrics", {})),
         ended_early=totals.ended_early,
-        epsilon=totals.privacy.get("epsilon"),
-        privacy=totals.privacy.get("text", ""),
+        epsilon=privacy.get("epsilon"),
+        privacy=privacy.get("text", ""),
     )
 
 
@@ -251,7 +157,7 @@ def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
     config = prepared.config
     if prepared.pattern.workload.has_remote_data:  # the server does not see how the sites spend their time
         return ""
-    setting = Setting(
+    setting = RunSetup(
         transport=prepared.links[0].transport,
         cores=max(1, int(usable_cores())),
         threads=config.threads,
@@ -263,4 +169,4 @@ def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
         saving_s=totals.saving_s,
     )
-    return diagnose([spent for _, spent in sorted(totals.spent.items())], setting).text
+    return diagnose(totals.workers, setting).text

@@ -9,11 +9,11 @@ from io import FileIO
 from typing import Any
 
 from weft.config import RunFolder
-from weft.driver.supervision.results import Totals
 from weft.errors import remedy_for
 from weft.events import Event, EventLog, LossAggregator, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
+from weft.report.totals import Totals
 
 MAX_UNWRITTEN = 100_000
 
@@ -29,7 +29,7 @@ class RunLog:
         self._events = EventLog(folder.events)
         self._outputs: dict[int, FileIO] = {}
         self._losses = LossAggregator(0)
-        self._disk_refused = False
+        self._has_write_failed = False
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
 
@@ -67,9 +67,9 @@ class RunLog:
         self.totals.add(event)
         self.observer.on_event(event)
         if event.kind == "view" and "members" in event.values:
-            self._losses.resize(len(event.values["members"]))
-        if "own_loss" in event.values and (joined := self._losses.add(event)):
-            self.on_event(joined)
+            self._losses = LossAggregator(len(event.values["members"]))
+        if "own_loss" in event.values and (global_loss := self._losses.add(event)):
+            self.on_event(global_loss)
 
     def on_output(self, member: int, text: str) -> None:
         with self._writing():
@@ -90,8 +90,8 @@ class RunLog:
         try:
             yield
         except OSError as error:
-            if not self._disk_refused:
-                self._disk_refused = True  # set first, because the warning is written to the log too
+            if not self._has_write_failed:
+                self._has_write_failed = True  # set first, because the warning is written to the log too
                 what = f"Cannot write to {str(self.folder.path)!r}: {error.strerror}"
                 self.tell(
                     "warning",

@@ -8,8 +8,9 @@ from markupsafe import Markup
 
 from weft.plan import MemberPlan, Plan
 from weft.report.formatting import format_bytes, format_members, plan_examples, plan_length, plan_size
-from weft.report.history import Member, Who
+from weft.report.history import Member
 from weft.report.html_elements import html_table, note
+from weft.report.run_state import MemberKey
 
 MAX_ROWS = 300
 MEMORY_NOTE = (
@@ -20,7 +21,7 @@ MEMORY_NOTE = (
 )
 
 
-def plan_tables(plan: Plan | None, members: Mapping[Who, Member]) -> Markup:
+def plan_tables(plan: Plan | None, members: Mapping[MemberKey, Member]) -> Markup:
     """Render the plan. ``members`` holds the measurements of each process."""
     if plan is None:
         return note("The run ended before it was planned.")
@@ -48,7 +49,7 @@ def _roles(plan: Plan) -> Markup:
     return html_table(["process", "device", "responsibility", "examples per step"], rows, "Processes")
 
 
-def _memory(plan: Plan, members: Mapping[Who, Member]) -> Markup:
+def _memory(plan: Plan, members: Mapping[MemberKey, Member]) -> Markup:
     rows = [
         (*_predicted_memory(planned), *_measured_memory(members.get((planned.role, planned.member))))
         for planned in plan.members[:MAX_ROWS]

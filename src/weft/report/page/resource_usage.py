@@ -10,9 +10,10 @@ from markupsafe import Markup
 
 from weft.patterns.report_sections import Line
 from weft.report.formatting import format_bytes, format_members
-from weft.report.history import Member, Who
+from weft.report.history import Member
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
+from weft.report.run_state import MemberKey
 
 #: For each chart: the key in a "usage" event, the title, and the value formatter.
 CHARTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
@@ -31,7 +32,7 @@ class ProcessUsage(NamedTuple):
     samples: list[Sample]
 
 
-def resource_usage(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
+def resource_usage(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
     processes = _by_process(members)
     if not processes:
         return note("No process has reported its CPU and memory usage.")
@@ -43,9 +44,9 @@ def resource_usage(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
     return Markup("").join(charts) + _table(processes)
 
 
-def _by_process(members: Mapping[Who, Member]) -> list[ProcessUsage]:
+def _by_process(members: Mapping[MemberKey, Member]) -> list[ProcessUsage]:
     """Group the samples by process. Workers that are threads of one process are merged."""
-    found: dict[Any, tuple[list[Who], list[Sample]]] = {}
+    found: dict[Any, tuple[list[MemberKey], list[Sample]]] = {}
     for who, member in members.items():
         pids = frozenset(values["pid"] for _, values in member.usage)
         threads, samples = found.setdefault(pids or who, ([], []))

@@ -9,10 +9,10 @@ from markupsafe import Markup
 
 from weft.report.charts import area_chart, share_bars, share_legend
 from weft.report.formatting import format_members, format_seconds, format_share
-from weft.report.history import Member, Who
+from weft.report.history import Member
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
-from weft.report.summary import SHARES
+from weft.report.run_state import SHARES, MemberKey
 
 MAX_CHARTS = 16
 OTHER = "other"  # startup, evaluation and checkpointing
@@ -23,7 +23,7 @@ EXPLANATION = Markup(
 )
 
 
-def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
+def time_shares(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
     """Render each process's time breakdown as a stacked bar and a table row.
 
     The first ``MAX_CHARTS`` processes also get a chart of how their breakdown changed over time.
@@ -49,18 +49,18 @@ def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
 
 def _shares(member: Member, run_seconds: float) -> dict[str, float]:
     """Return each activity's fraction of the time since the process began training. The remainder is "other"."""
-    seconds = {name: member.total(name) for name in SHARES}
+    seconds = member.seconds
     whole = max(run_seconds - member.ticks[0].begin, sum(seconds.values())) or 1.0
     shares = {name: s / whole for name, s in seconds.items()}
     return shares | {OTHER: max(0.0, 1 - sum(shares.values()))}
 
 
 def _row(label: str, member: Member, shares: Mapping[str, float]) -> tuple[str, ...]:
-    cells = (f"{format_seconds(member.total(name))} ({format_share(shares[name])})" for name in SHARES)
+    cells = (f"{format_seconds(member.seconds[name])} ({format_share(shares[name])})" for name in SHARES)
     return (label, *cells, format_share(shares[OTHER]))
 
 
-def _charts_over_time(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
+def _charts_over_time(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
     charts = [
         area_chart(
             f"time-{role}-{number}",

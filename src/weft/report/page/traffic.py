@@ -8,15 +8,16 @@ from markupsafe import Markup
 
 from weft.plan import LinkPlan
 from weft.report.formatting import format_bytes, format_members
-from weft.report.history import Member, Who
+from weft.report.history import Member
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
+from weft.report.run_state import MemberKey
 
 
-def traffic(members: Mapping[Who, Member], links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
+def traffic(members: Mapping[MemberKey, Member], links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
     """Render the measured traffic, and compare it with the planned ``links``."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
-    if not any(member.num_bytes for member in labelled.values()):
+    if not any(member.bytes_sent for member in labelled.values()):
         return note("No data was sent between processes.")
     lines = [
         timeline.rate_line(label, ((t.begin, t.end, t.num_bytes) for t in member.ticks))
@@ -32,7 +33,7 @@ def traffic(members: Mapping[Who, Member], links: Sequence[LinkPlan], timeline: 
 def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup:
     rows = []
     for link in links:
-        sent = [m.num_bytes if len(links) == 1 else m.sent.get(link.group, 0) for m in members]
+        sent = [m.bytes_sent if len(links) == 1 else m.sent.get(link.group, 0) for m in members]
         measured = _range([num_bytes / m.steps for num_bytes, m in zip(sent, members)])
         rows.append((link.members, link.transport, link.what, format_bytes(link.bytes_per_step), measured))
     columns = ["link", "transport", "payload", "planned", "measured"]
@@ -41,10 +42,10 @@ def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup
 
 def _members_table(labelled: Mapping[str, Member]) -> Markup:
     rows: list[tuple[object, ...]] = [
-        (label, format_bytes(m.num_bytes), format_bytes(m.num_bytes / max(1, m.steps)), m.steps)
+        (label, format_bytes(m.bytes_sent), format_bytes(m.bytes_per_step), m.steps)
         for label, m in labelled.items()
     ]
-    rows.append(("total", format_bytes(sum(m.num_bytes for m in labelled.values())), "", ""))
+    rows.append(("total", format_bytes(sum(m.bytes_sent for m in labelled.values())), "", ""))
     return html_table(["process", "total sent", "sent per step", "steps"], rows, "Bytes by process")
 
 

@@ -32,7 +32,7 @@ def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
     notices = os.dup(1)
     os.dup2(2, 1)  # send the tracker library's output to the log
 
-    def tell(kind: str, text: str) -> None:
+    def notify(kind: str, text: str) -> None:
         os.write(notices, msgspec.json.encode([kind, text]) + b"\n")
 
     def wait_for_end(seconds: float) -> str:
@@ -41,10 +41,10 @@ def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
         return sys.stdin.readline().strip() or "failed"
 
     try:
-        Upload(tracker, RunFolder.open(run_dir), tell).follow(wait_for_end)
+        Upload(tracker, RunFolder.open(run_dir), notify).follow(wait_for_end)
     except Exception as error:
         print(sanitize(traceback.format_exc()), file=sys.stderr, flush=True)
-        tell("error", one_line_error(error))
+        notify("error", one_line_error(error))
         return 1
     return 0
 
@@ -53,7 +53,7 @@ def upload_after_run(tracker: str, run_dir: str) -> int:
     try:
         folder = RunFolder.open(run_dir)
         with folder.locked():
-            status = History(events_of(folder)).last or "failed"
+            status = History(events_of(folder)).status or "failed"
             Upload(tracker, folder, lambda _, text: print(sanitize(text))).follow(lambda _: status)
     except Exception as error:
         print(f"error: {sanitize(one_line_error(error))}.", file=sys.stderr)

@@ -10,7 +10,7 @@ from weft.config import Config
 from weft.errors import ConfigError
 from weft.events import Event
 from weft.plan import Plan
-from weft.report.trackers.scalars import Scalars, rollback_step
+from weft.report.trackers.scalars import Scalars
 from weft.report.trackers.settings import settings_of
 
 try:
@@ -26,7 +26,7 @@ except ImportError as error:
     ) from error
 
 
-class TensorBoardWriter:
+class TensorBoardWriter(Scalars):
     """An exporter that writes scalars by step, and the settings as text.
 
     When a restart rolls steps back, a SessionLog START event purges them from TensorBoard too.
@@ -35,11 +35,10 @@ class TensorBoardWriter:
     name = "--track tensorboard"
 
     def __init__(self, folder: Path, config: Config) -> None:
+        super().__init__()
         self.choices = {"tensorboard": f"tensorboard --logdir {folder}"}
         self._folder, self._config = folder, config
         self._writer: EventFileWriter | None = None
-        self._scalars = Scalars()
-        self._starts_over = False  # a launch starts from step 0 unless a "resumed" event follows
 
     def on_plan(self, plan: Plan) -> None:
         self._writer = EventFileWriter(str(self._folder))
@@ -49,25 +48,19 @@ class TensorBoardWriter:
             metadata=SummaryMetadata(plugin_data=SummaryMetadata.PluginData(plugin_name="text")),
             tensor=TensorProto(dtype="DT_STRING", string_val=[text.encode()]),
         )
-        self._add(Record(wall_time=time.time(), summary=Summary(value=[value])))
+        self._write(Record(wall_time=time.time(), summary=Summary(value=[value])))
 
     def on_event(self, event: Event) -> None:
-        if (step := rollback_step(event)) is not None:
-            self._starts_over = event.kind == "plan"
-            if not self._starts_over:
-                self._purge_after(step, event.time)
-        for row in self._scalars.rows(event):
-            if self._starts_over and row.step > 0:
-                self._starts_over = False
-                self._purge_after(0, row.time)
+        for row in self.rows(event):
             shown = [Summary.Value(tag=tag, simple_value=v) for tag, v in row.values.items() if not math.isnan(v)]
-            self._add(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))
+            self._write(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))
 
-    def _purge_after(self, step: int, wall_time: float) -> None:
+    def rewind(self, step: int) -> None:
+        super().rewind(step)
         for _ in range(2):  # TensorBoard ignores the first START in a folder, and purging twice is harmless
-            self._add(Record(wall_time=wall_time, step=step + 1, session_log=SessionLog(status=SessionLog.START)))
+            self._write(Record(wall_time=time.time(), step=step + 1, session_log=SessionLog(status=SessionLog.START)))
 
-    def _add(self, record: Record) -> None:
+    def _write(self, record: Record) -> None:
         if self._writer is not None:
             self._writer.add_event(record)
 

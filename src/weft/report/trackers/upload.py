@@ -64,10 +64,10 @@ def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> Tracked
 
 
 class Upload:
-    """The upload of one run to one tracker. ``tell(kind, text)`` shows a notice to the user."""
+    """The upload of one run to one tracker. ``notify(kind, text)`` shows a notice to the user."""
 
-    def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[str, str], None]) -> None:
-        self._tracker, self._folder, self._tell = tracker, folder, tell
+    def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[str, str], None]) -> None:
+        self._tracker, self._folder, self._notify = tracker, folder, notify
         self._path = tracker_folder(folder, tracker) / "bookmark.json"
         before = decode_json(self._path.read_bytes(), Bookmark) if self._path.exists() else Bookmark()
         self._run = open_run(tracker, folder, before.identity)
@@ -76,7 +76,7 @@ class Upload:
         self._rows: list[Row] = []  # read but not yet sent
         self._scalars = Scalars()
         self._save_bookmark()
-        tell("tracker", hide_passwords(f"{tracker}: {self._run.address}"))
+        notify("tracker", hide_passwords(f"{tracker}: {self._run.address}"))
 
     def follow(self, wait_for_end: Callable[[float], str]) -> None:
         """Send events as they are written, until the run ends.
@@ -94,7 +94,7 @@ class Upload:
                         f"--track {self._tracker} cannot upload: {one_line_error(error)}. Weft keeps retrying, and the "
                         "run continues."
                     )
-                    self._tell("warning", text)
+                    self._notify("warning", text)
                 failing = True
         try:
             self._catch_up()

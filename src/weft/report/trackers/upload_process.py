@@ -38,10 +38,10 @@ def one_line_error(error: Exception) -> str:
 
 
 class UploadProcess:
-    """A subprocess that uploads a run to one tracker. The ``tell`` callback receives its URL and any warnings."""
+    """A subprocess that uploads a run to one tracker. The ``notify`` callback receives its URL and any warnings."""
 
-    def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[Event], None]) -> None:
-        self.tracker, self._tell = tracker, tell
+    def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[Event], None]) -> None:
+        self.tracker, self._notify = tracker, notify
         self._arguments = ["-m", MODULE, tracker, str(folder.path)]
         self._log = tracker_folder(folder, tracker) / "upload.log"
         self._heard, self._cause, self._ended = b"", "", False
@@ -93,7 +93,7 @@ class UploadProcess:
         self._notices.close()
 
     def say(self, kind: str, text: str) -> None:
-        self._tell(Event(kind=kind, role="driver", values={"text": text}))
+        self._notify(Event(kind=kind, role="driver", values={"text": text}))
 
     def warn(self, cause: str) -> None:
         self.say(
@@ -111,10 +111,10 @@ class Uploads:
 
     name = "--track"
 
-    def __init__(self, trackers: Sequence[str], folder: RunFolder, tell: Callable[[Event], None]) -> None:
+    def __init__(self, trackers: Sequence[str], folder: RunFolder, notify: Callable[[Event], None]) -> None:
         self.choices: dict[str, str] = {}
         self.status = "failed"
-        self._unstarted, self._folder, self._tell = list(trackers), folder, tell
+        self._unstarted, self._folder, self._notify = list(trackers), folder, notify
         self._processes: list[UploadProcess] = []
 
     def on_plan(self, plan: Plan) -> None:
@@ -124,7 +124,7 @@ class Uploads:
         if event.kind in ("finished", "failed", "stopped"):
             self.status = event.kind
         while self._unstarted and event.kind == "started":  # a run rejected earlier leaves nothing in a tracker
-            self._processes.append(UploadProcess(self._unstarted.pop(0), self._folder, self._tell))
+            self._processes.append(UploadProcess(self._unstarted.pop(0), self._folder, self._notify))
         for process in self._processes:
             process.poll()
 

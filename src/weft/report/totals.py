@@ -1,0 +1,80 @@
+"""The launcher's state of a run, from which it supervises the run and builds the result."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterable
+
+from weft.events import EndedEarlyPayload, Event, losses_of
+from weft.report.run_state import MemberTotals, RunState, discard_after
+
+TRAIN_LOSS_STEPS = 50
+
+
+class Totals(RunState):
+    """The state of a run whose step and losses are those of process ``lead``, which decides when the run ends."""
+
+    def __init__(self, total_steps: int, lead: int = 0) -> None:
+        super().__init__()
+        self.total_steps = total_steps
+        self.lead = lead
+        self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
+        self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
+        self.saving_s = 0.0
+
+    def add(self, event: Event) -> None:
+        super().add(event)
+        values = event.values
+        if event.kind == "loss" or event.member == self.lead:
+            self.losses += losses_of(event)
+        match event.kind:
+            case "view":
+                self.lead = values["lead"]
+            case "ended_early":
+                self.step = event.step
+            case "ticks" if event.role == "worker" and values["last"] != 1:
+                self.spent[event.member].add(event)
+            # Neither the final checkpoint nor one that is written in the background delays training.
+            case "saved" if event.step < self.total_steps and not values.get("background"):
+                self.saving_s += values["seconds"]
+            case "balance" | "resized":  # diagnose the bottleneck with the new local batch sizes only
+                self.spent.clear()
+                self.saving_s = 0.0
+
+    def _advance(self, event: Event, step: int) -> None:
+        if event.member == self.lead:
+            self.step = step
+
+    def rewind(self, step: int) -> None:
+        super().rewind(step)
+        discard_after(self.losses, step)
+
+    def restore_history(self, events: Iterable[Event], step: int) -> None:
+        """Restore the training losses and the elapsed time from the logged ``events`` when a run resumes at ``step``.
+
+        The byte counts and per-worker timings are not restored.
+        """
+        earlier = Totals(self.total_steps, self.lead)
+        for event in events:
+            if event.kind != "view":  # the log does not show that a restart reinstates the first leader
+                earlier.add(event)
+        self.earlier_s = earlier.earlier_s
+        self.losses = earlier.losses
+        self.rewind(step)
+
+    @property
+    def ended_early(self) -> str:
+        """The reason why the run ends before its last step, or ""."""
+        ended = self.latest(EndedEarlyPayload)
+        return ended["reason"] if ended else ""
+
+    @property
+    def workers(self) -> list[MemberTotals]:
+        """The values of ``spent`` in rank order."""
+        return [self.spent[rank] for rank in sorted(self.spent)]
+
+    @property
+    def train_loss(self) -> float:
+        recent = [loss for _, loss in self.losses][-TRAIN_LOSS_STEPS:]
+        return sum(recent) / len(recent) if recent else math.nan
