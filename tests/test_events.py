@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import ast
+import re
+import typing
 from pathlib import Path
 from unittest import mock
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
+import weft
+from weft import events
 from weft.events import Event, EventLog, read_events
 from weft.report.totals import Totals
 
@@ -55,3 +61,43 @@ def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:
     for step in (2, 3):
         totals.add(tick(0, step))
     assert totals.speed.examples_per_s == 8
+
+
+PAYLOADS = {events.kind_of(name): value for name, value in vars(events).items() if name[1:].endswith("Payload")}
+
+
+def check_keys(kind: str, keys: set[str], is_complete: bool) -> None:
+    if typing.is_typeddict(PAYLOADS[kind]):
+        hints = typing.get_type_hints(PAYLOADS[kind], include_extras=True)
+        required = {key for key, hint in hints.items() if typing.get_origin(hint) is not typing.NotRequired}
+        assert keys <= hints.keys(), kind
+        assert not is_complete or required <= keys, kind
+
+
+@pytest.mark.ci
+def test_producers_and_readers_use_the_declared_keys() -> None:
+    """Check the source, because many kinds occur only after rare faults."""
+    produced = set()
+    for path in Path(weft.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(ast.Attribute(attr="emit" | "tell" | "send"), [ast.Constant(str(kind))], keywords):
+                    keys = {keyword.arg for keyword in keywords}
+                    check_keys(kind, keys - {None}, is_complete=None not in keys)
+                    produced.add(kind)
+                case ast.Match(subject, cases) if ast.unparse(subject) == "event.kind":
+                    for case in cases:
+                        keys = set(re.findall(r"values(?:\[|\.get\()['\"](\w+)", ast.unparse(case)))
+                        for kind in re.findall(r"'(\w+)'", ast.unparse(case.pattern)):
+                            check_keys(kind, keys, is_complete=False)
+    assert produced >= {"ticks", "restarted", "view"}, "a method that emits events was renamed"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("pattern", ["allreduce", "ps", "gossip", "federated"])
+def test_the_events_of_a_run_match_their_payload_types(tmp_path: Path, pattern: str) -> None:
+    options = {"check_equivalence": True, "keep_best": "loss"} if pattern == "allreduce" else {}
+    weft.run("digits-mlp", pattern=pattern, workers=2, cluster="inprocess", steps=4, run_dir=tmp_path, **options)
+    for event in read_events(tmp_path / "events.jsonl"):
+        check_keys(event.kind, set(event.values), is_complete=True)
+        msgspec.convert(event.values, PAYLOADS[event.kind])

@@ -63,8 +63,16 @@ class PlanPayload(TypedDict):
 
 
 class MeasuredPayload(TypedDict):
-    """The speed of the links. Any other keys are fields of ``weft.config.Measured``."""
+    """The speed of the links. The keys are those of ``weft.config.Measurements``, and ``ways``."""
 
+    world: int
+    carrier: str  # the transport
+    latency_s: float
+    bytes_per_s: float  # per worker, with all links busy
+    compress: str
+    why: str
+    neighbours: Any
+    pipeline: Any
     ways: NotRequired[list[Any]]  # with ``compress=auto``: each candidate's traffic and compute per exchange
 
 
@@ -75,10 +83,15 @@ class TryingPayload(TypedDict):
 
 
 class EquivalencePayload(TypedDict):
-    """The result of the equivalence check. The other keys are the fields of the check's ``Equivalence``."""
+    """The result of the equivalence check."""
 
     text: str
     detail: str
+    tolerance: float
+    update_tolerance: float
+    by_shares: bool
+    agrees_by_shares: bool
+    steps: list[Any]  # the fields of each ``StepComparison``
 
 
 # -- Training

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import base64
-import datetime
 import functools
 import hashlib
 import math
 from collections.abc import Iterator, Mapping
 from importlib.resources import files
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from markupsafe import Markup
@@ -24,13 +23,12 @@ from weft.config import RunFolder, write_atomically
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
-from weft.report.html_elements import html_table, note
+from weft.report.html_elements import PageSection, concat, html_table, markup, note
 from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.settings.run_settings import SETTINGS
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import weft_command
-from weft.version import __version__
 
 PARTS_OF_TIME = {
     "compute": "forward pass, backward pass and optimizer step",
@@ -55,24 +53,16 @@ def write_page(found: Comparison, folder: Path) -> Path:
 
 
 def render(found: Comparison) -> str:
-    return render_template("weft.comparison", "comparison.html.j2", page=Page(found))
+    return render_template("weft.comparison", "comparison.html.j2", page=ComparisonPage(found))
 
 
-class PageSection(NamedTuple):
-    key: str
-    title: str
-    body: Markup
-
-
-class Page:
+class ComparisonPage:
     """The data of one comparison, prepared for the HTML page's template."""
 
     def __init__(self, found: Comparison) -> None:
         self.found = found
         self.measured = [row for row in found.all_rows if row.trials]
         self.command = Redaction(found.advice.command).settings
-        self.made = f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S %Z}"
-        self.version = __version__
         self.script = Markup(files("weft.comparison").joinpath("templates/sort.js").read_text("utf-8"))
         self.script_hash = f"sha256-{base64.b64encode(hashlib.sha256(self.script.encode()).digest()).decode()}"
 
@@ -133,7 +123,7 @@ class Page:
         entries = [row.entry for row in self.measured]
         winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
         if predicted := [*winners, *map(note, found.prediction_notes())]:
-            parts.append(PageSection("map", "Predictions for other networks", Markup("").join(predicted)))
+            parts.append(PageSection("map", "Predictions for other networks", concat(predicted)))
         if fates := [(", ".join(entries), fate) for fate, entries in found.fates()]:
             parts.append(PageSection("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
         if failures := [(row.entry, row.failure) for row in found.all_rows if row.failure]:
@@ -161,20 +151,17 @@ def figures_table(found: Comparison) -> Markup:
             columns["device"] = row.device, row.device
         heads, cells = list(columns), list(columns.values())
         body.append(
-            Markup("<tr{}>{}</tr>").format(
-                Markup(' class="first"') if row.entry in leaders else "", Markup("").join(_cells(cells))
-            )
+            markup("<tr{}>{}</tr>", Markup(' class="first"') if row.entry in leaders else "", concat(_cells(cells)))
         )
     sorted_by = Markup(' aria-sort="ascending"')
-    return Markup(
+    return markup(
         '<div class="scroll" tabindex="0" role="region" aria-label="results"><table class="sortable">'
-        "<thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>"
-    ).format(
-        Markup("").join(
-            Markup('<th scope="col"{}>{}</th>').format(sorted_by if goal and n == 1 else "", text)
+        "<thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>",
+        concat(
+            markup('<th scope="col"{}>{}</th>', sorted_by if goal and n == 1 else "", text)
             for n, text in enumerate(heads)
         ),
-        Markup("").join(body),
+        concat(body),
     )
 
 
@@ -182,18 +169,18 @@ def _cells(cells: list[tuple[float | str, str]]) -> Iterator[Markup]:
     for n, (value, text) in enumerate(cells):
         known = isinstance(value, str) or math.isfinite(value)
         tag, kind = ("th", Markup('scope="row"')) if n == 0 else ("td", Markup('class="n"'))
-        yield Markup('<{} {} data-value="{}">{}</{}>').format(tag, kind, value if known else "", text, tag)
+        yield markup('<{} {} data-value="{}">{}</{}>', tag, kind, value if known else "", text, tag)
 
 
 def time_split(rows: list[Row]) -> Markup:
     names = list(dict.fromkeys(name for row in rows for name in row.time))
-    told = "; ".join(f"{name}: {PARTS_OF_TIME[name]}" for name in names if name in PARTS_OF_TIME)
+    legend = "; ".join(f"{name}: {PARTS_OF_TIME[name]}" for name in names if name in PARTS_OF_TIME)
     shares = [(row.entry, *(format_share(row.time.get(name, 0.0)) for name in names)) for row in rows]
     return (
-        note(f"How the workers spent their training time. {told[:1].upper()}{told[1:]}.")
+        note(f"How the workers spent their training time. {legend[:1].upper()}{legend[1:]}.")
         + share_legend(names)
         + share_bars([(row.entry, row.time) for row in rows])
-        + Markup("<details><summary>Table</summary>{}</details>").format(html_table(["pattern", *names], shares))
+        + markup("<details><summary>Table</summary>{}</details>", html_table(["pattern", *names], shares))
     )
 
 
@@ -204,7 +191,7 @@ def settings(found: Comparison) -> Markup:
     configs = {row.entry: config for row in found if row.trials and (config := _config(row))}
     parts = list[Markup]()
     if command := reproduce_command(found, configs):
-        parts.append(Markup("<p>To reproduce this comparison:</p><pre>{}</pre>").format(command))
+        parts.append(markup("<p>To reproduce this comparison:</p><pre>{}</pre>", command))
     hide = (lambda options: Redaction(options).settings) if found.is_script else hide_options
     given = {"task": found.task, **{f"task: {name}": value for name, value in hide(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
@@ -226,11 +213,9 @@ def settings(found: Comparison) -> Markup:
         first = {**first, "task": first["task"] | {"options": hide(first["task"]["options"])}}
         rows = [(name, _text(value)) for name, value in first.items() if name not in OWN]
         parts.append(
-            Markup("<details><summary>All run settings</summary>{}</details>").format(
-                html_table(["setting", "value"], rows)
-            )
+            markup("<details><summary>All run settings</summary>{}</details>", html_table(["setting", "value"], rows))
         )
-    return Markup("").join(parts)
+    return concat(parts)
 
 
 def _text(value: Any) -> str:

@@ -12,8 +12,8 @@ from markupsafe import Markup
 from weft.comparison.results import Comparison, Prediction, Row, Spread, format_link, relative_errors
 from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Flag, line_chart
-from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
-from weft.report.html_elements import html_table
+from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
+from weft.report.html_elements import concat, html_table, markup
 from weft.report.measurement import Evaluation, Goal, Trial
 
 MAX_TIME_RATIO = (
@@ -45,7 +45,7 @@ def _picture(
     goal: Goal,
     x_of: Callable[[Evaluation], float],
     arrivals: Mapping[str, float],
-    x_text: Callable[[float], str],
+    x_text: Formatter,
     x_label: str,
     end: float | None = None,
 ) -> Markup:
@@ -103,35 +103,41 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         cells.setdefault((each.workers, each.mbit), []).append(each)
     links = sorted({mbit for _, mbit in cells})
     counts = sorted({workers for workers, _ in cells}, reverse=True)
-    colours = {
+    colors = {
         entry: n % NUM_COLORS for n, entry in enumerate(dict.fromkeys([*entries, *(p.entry for p in predictions)]))
     }
-    head = Markup("").join(Markup('<th scope="col">{}</th>').format(format_link(mbit)) for mbit in links)
-    body = Markup("").join(
-        Markup('<tr><th scope="row">{} worker{}</th>{}</tr>').format(
+    head = concat(markup('<th scope="col">{}</th>', format_link(mbit)) for mbit in links)
+    body = concat(
+        markup(
+            '<tr><th scope="row">{} worker{}</th>{}</tr>',
             workers,
             "s" * (workers != 1),
-            Markup("").join(_cell(cells.get((workers, mbit), []), colours) for mbit in links),
+            concat(_cell(cells.get((workers, mbit), []), colors) for mbit in links),
         )
         for workers in counts
     )
-    return Markup(
+    return markup(
         "<figure><figcaption>Predicted fastest pattern and its time to the goal</figcaption>"
         '<div class="scroll" tabindex="0" role="region" aria-label="predicted winners">'
         '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div>'
-        '<p class="note">{}</p></figure><details><summary>Predicted times of all patterns</summary>{}</details>'
-    ).format(head, body, accuracy_note(predictions), _all_predictions(cells, list(colours)))
+        '<p class="note">{}</p></figure><details><summary>Predicted times of all patterns</summary>{}</details>',
+        head,
+        body,
+        accuracy_note(predictions),
+        _all_predictions(cells, list(colors)),
+    )
 
 
-def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Markup:
+def _cell(predictions: Iterable[Prediction], colors: Mapping[str, int]) -> Markup:
     """Return a cell that shows the fastest pattern and lists the others for screen readers."""
     order = sorted((p for p in predictions if math.isfinite(p.known)), key=lambda p: p.known)
     if not order:
         return Markup("<td>-</td>")
     first, *others = order
     then = "".join(f", {p.entry} {format_seconds(p.known)}" for p in others)
-    return Markup('<td style="--own:var(--c{})"><b>{}</b> {}<span class="aloud">{}</span>{}</td>').format(
-        colours[first.entry],
+    return markup(
+        '<td style="--own:var(--c{})"><b>{}</b> {}<span class="aloud">{}</span>{}</td>',
+        colors[first.entry],
         first.entry,
         format_seconds(first.known),
         then,

@@ -18,7 +18,14 @@ from rich.text import Text
 from weft.comparison.checks import MBIT
 from weft.comparison.results import Comparison, Row, Spread, format_link, relative_errors
 from weft.comparison.trials import Watcher
-from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
+from weft.report.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_metrics,
+    format_seconds,
+    format_share,
+)
 from weft.report.measurement import Goal, Trial
 
 MEASURED = (
@@ -56,18 +63,18 @@ class Live(Watcher):
 
     def on_trial(self, entry: str, trial: Trial) -> None:
         trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
-        self._say(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
+        self._print(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
 
     def on_failure(self, entry: str, why: str) -> None:
-        self._say(f"{entry}: skipped: {why}")
+        self._print(f"{entry}: skipped: {why}")
 
     def on_warning(self, text: str) -> None:
-        self._say(f"warning: {text}")
+        self._print(f"warning: {text}")
 
     def on_check(self, entry: str) -> None:
         self.status.update(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self.console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
@@ -126,7 +133,7 @@ def winner_line(found: Comparison) -> list[RenderableType]:
 def last_metrics(trial: Trial) -> str:
     if not trial.evaluations:
         return f"{format_count(trial.examples_per_s)} examples/s"
-    return "  ".join(f"{name} {format_metric(value)}" for name, value in trial.evaluations[-1].metrics.items())
+    return format_metrics(trial.evaluations[-1].metrics)
 
 
 def cells(found: Comparison, row: Row) -> dict[str, str]:

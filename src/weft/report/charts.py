@@ -7,15 +7,17 @@ each line chart holds its values.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
+from typing import NamedTuple
 
 from markupsafe import Markup
 
 from weft.patterns.report_sections import Chart, Line
-from weft.report.formatting import format_metric, format_seconds
+from weft.report.formatting import Formatter, format_metric, format_seconds
 from weft.report.history import Mark, downsample, means
-from weft.report.html_elements import html_table
+from weft.report.html_elements import concat, html_table, markup
 
 WIDTH, HEIGHT = 1000, 260  # in SVG units
 BUCKETS = 300
@@ -61,6 +63,15 @@ class Axis:
         return (value - self.low) / (self.high - self.low)
 
 
+class Axes(NamedTuple):
+    x: Axis
+    y: Axis
+
+    def point(self, x: float, y: float) -> str:
+        """Return the SVG coordinates of a data point."""
+        return f"{self.x.place(x) * WIDTH:.1f} {_y(self.y.place(y)):.1f}"
+
+
 @dataclass(frozen=True)
 class Flag:
     """A label above a chart that names one of its lines, in place of a legend entry.
@@ -78,7 +89,7 @@ class Flag:
 
 def make_axis(
     values: Iterable[float],
-    text: Callable[[float], str],
+    text: Formatter,
     *,
     from_zero: bool = False,
     may_log: bool = False,
@@ -139,13 +150,13 @@ def format_tick(value: float) -> str:
 def line_chart(
     key: str,
     chart: Chart,
-    y_text: Callable[[float], str],
+    y_text: Formatter,
     *,
     seconds: float | None = None,
     marks: Sequence[Mark] = (),
     faint: Sequence[Line] = (),
     noisy: bool = False,
-    x_text: Callable[[float], str] | None = None,
+    x_text: Formatter | None = None,
     repeats: Sequence[Sequence[Line]] = (),
     level: tuple[float, str] | None = None,
     flags: Sequence[Flag] = (),
@@ -165,10 +176,10 @@ def line_chart(
         level: The value and label of a horizontal reference line.
         flags: Labels that replace the legend.
     """
-    chart = replace(chart, lines=[_within(line) for line in chart.lines])
-    faint = [_within(line) for line in faint]
-    repeats = [[_within(line) for line in lines] for lines in repeats]
-    every = [*chart.lines, *faint, *(line for lines in repeats for line in lines)]
+    chart = replace(chart, lines=[_mask_diverged(line) for line in chart.lines])
+    faint = [_mask_diverged(line) for line in faint]
+    repeats = [[_mask_diverged(line) for line in lines] for lines in repeats]
+    every = [*chart.lines, *faint, *chain(*repeats)]
     xs = [x for line in every for x in line.xs]
     may_log = x_text is not None
     x_text = x_text or (format_step if seconds is None else format_seconds)
@@ -176,48 +187,46 @@ def line_chart(
     tick_text = format_tick if y_text is format_metric else y_text
     whole = chart  # the table also includes the clipped points
     if seconds is not None:
-        chart = replace(chart, lines=[_cut(line, seconds) for line in chart.lines])
-        repeats = [[_cut(line, seconds) for line in lines] for lines in repeats]
+        chart = replace(chart, lines=[_clip(line, seconds) for line in chart.lines])
+        repeats = [[_clip(line, seconds) for line in lines] for lines in repeats]
         flags = [_at_edge(flag, chart.lines[flag.line], seconds) for flag in flags]
-    every = [*chart.lines, *faint, *(line for lines in repeats for line in lines)]
+    every = [*chart.lines, *faint, *chain(*repeats)]
     ys = [y for line in every for y in line.ys] + ([level[0]] if level else [])
     y_axis = make_axis(ys, tick_text, from_zero=chart.from_zero, may_log=noisy, rounded=True)
-    drawn = [Markup('<g class="undone">{}</g>').format(_path(line, x_axis, y_axis, "")) for line in faint]
-    drawn += [
-        _path(line, x_axis, y_axis, f"c{n % NUM_COLORS} raw") for n, lines in enumerate(repeats) for line in lines
-    ]
+    axes = Axes(x_axis, y_axis)
+    drawn = [markup('<g class="undone">{}</g>', _path(line, axes, "")) for line in faint]
+    drawn += [_path(line, axes, f"c{n % NUM_COLORS} raw") for n, lines in enumerate(repeats) for line in lines]
     bad: list[float] = []
     strong = {flag.line for flag in flags if flag.strong}
     for number, line in sorted(enumerate(chart.lines), key=lambda numbered: numbered[0] in strong):
-        colour = f"c{number % NUM_COLORS}" + " second" * (number >= NUM_COLORS) + " strong" * (number in strong)
+        color = f"c{number % NUM_COLORS}" + " second" * (number >= NUM_COLORS) + " strong" * (number in strong)
         if noisy:
             bad += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
         if line.dots:
-            drawn.append(_dots(line, x_axis, y_axis, colour))
+            drawn.append(_dots(line, axes, color))
         elif noisy and len(line.xs) > SMOOTH_FROM:
-            drawn.append(_path(line, x_axis, y_axis, f"{colour} raw"))
-            xs_mean, ys_mean = means(list(line.xs), list(line.ys), SMOOTH_FROM // 2)
-            drawn.append(_path(Line(line.label, xs_mean, ys_mean), x_axis, y_axis, colour))
+            drawn.append(_path(line, axes, f"{color} raw"))
+            smoothed = Line(line.label, *means(line.xs, line.ys, SMOOTH_FROM // 2))
+            drawn.append(_path(smoothed, axes, color))
         else:
-            drawn.append(_path(line, x_axis, y_axis, colour))
-    drawn += _bad(bad, x_axis)
-    drawn += _poles(flags, x_axis, y_axis)
-    told = {flag.line: f" {flag.text}" for flag in flags}
+            drawn.append(_path(line, axes, color))
+    drawn += _non_finite_marks(bad, x_axis)
+    drawn += _poles(flags, axes)
+    texts = {flag.line: f" {flag.text}" for flag in flags}
     order = [flag.line for flag in flags] or range(len(chart.lines))
-    legend = [(f"c{n % NUM_COLORS}", f"{chart.lines[n].label}{told.get(n, '')}") for n in order]
+    legend = [(f"c{n % NUM_COLORS}", f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
         legend.append(("undone", "rolled back by a restart"))
     if bad:
         legend.append(("bad", f"{len(bad)} non-finite (NaN or infinite), the first at {x_text(bad[0])}"))
-    described = _describe(whole, y_text, x_text, y_axis.log)
+    description = _describe(whole, y_text, x_text, y_axis.log)
     return _figure(
         key,
         chart.title + (" (log scale)" if y_axis.log else ""),
-        described,
-        x_axis,
-        y_axis,
+        description,
+        axes,
         drawn,
         legend if len(legend) > 1 or legend[0][1] else [],
         chart.x_label + (" (log scale)" if x_axis.log else ""),
@@ -246,17 +255,16 @@ def area_chart(
     drawn: list[Markup] = []
     for name, shares in parts.items():
         top = [b + s for b, s in zip(base, shares)]
-        edge = [(b / num, y) for b in range(num) for y in (top[b],)]
-        steps = "".join(f"L{x * WIDTH:.1f} {_y(y):.1f}h{WIDTH / num:.1f}" for x, y in edge)
+        steps = "".join(f"L{b / num * WIDTH:.1f} {_y(y):.1f}h{WIDTH / num:.1f}" for b, y in enumerate(top))
         back = "".join(
-            f"L{(b + 1) / num * WIDTH:.1f} {_y(base[b]):.1f}h{-WIDTH / num:.1f}" for b in range(num - 1, -1, -1)
+            f"L{(b + 1) / num * WIDTH:.1f} {_y(base[b]):.1f}h{-WIDTH / num:.1f}" for b in reversed(range(num))
         )
-        drawn.append(Markup('<path class="area {}" d="M0 {} {}{}Z"/>').format(name, f"{_y(base[0]):.1f}", steps, back))
+        drawn.append(markup('<path class="area {}" d="M0 {} {}{}Z"/>', name, f"{_y(base[0]):.1f}", steps, back))
         base = top
-    described = f"Mean over {format_seconds(seconds)}: " + ", ".join(
+    description = f"Mean over {format_seconds(seconds)}: " + ", ".join(
         f"{name} {100 * sum(shares) / num:.0f} %" for name, shares in parts.items()
     )
-    return _figure(key, title, described, x_axis, y_axis, drawn, [], "", marks, None, small=True)
+    return _figure(key, title, description, Axes(x_axis, y_axis), drawn, [], "", marks, None, small=True)
 
 
 def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
@@ -267,34 +275,45 @@ def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
         for name, share in shares.items():
             width = share * WIDTH
             bars.append(
-                Markup('<rect class="area {}" x="{}" y="0" width="{}" height="20"/>').format(
-                    name, f"{x:.1f}", f"{width:.1f}"
-                )
+                markup('<rect class="area {}" x="{}" y="0" width="{}" height="20"/>', name, f"{x:.1f}", f"{width:.1f}")
             )
             x += width
         text = ", ".join(f"{name} {100 * share:.1f} %" for name, share in shares.items())
         out.append(
-            Markup(
+            markup(
                 '<div class="bar"><span>{}</span><svg viewBox="0 0 1000 20" preserveAspectRatio="none" role="img" '
-                'aria-label="{}: {}"><title>{}: {}</title>{}</svg></div>'
-            ).format(label, label, text, label, text, Markup("").join(bars))
+                'aria-label="{}: {}"><title>{}: {}</title>{}</svg></div>',
+                label,
+                label,
+                text,
+                label,
+                text,
+                concat(bars),
+            )
         )
-    return Markup("").join(out)
+    return concat(out)
 
 
 def share_legend(names: Iterable[str]) -> Markup:
-    items = (Markup('<li><i class="swatch {}"></i>{}</li>').format(name, name) for name in names)
-    return Markup('<ul class="legend">{}</ul>').format(Markup("").join(items))
+    return _legend((name, name) for name in names)
 
 
 # -- helpers ---------------------------------------------------------------------------------------------------------
 
 
-def _within(line: Line) -> Line:
+def _legend(entries: Iterable[tuple[str, str]]) -> Markup:
+    """Render a legend from (CSS class, text) pairs."""
+    return markup(
+        '<ul class="legend">{}</ul>',
+        concat(markup('<li><i class="swatch {}"></i>{}</li>', *entry) for entry in entries),
+    )
+
+
+def _mask_diverged(line: Line) -> Line:
     return replace(line, ys=[y if abs(y) < LIMIT else math.nan for y in line.ys])
 
 
-def _cut(line: Line, end: float) -> Line:
+def _clip(line: Line, end: float) -> Line:
     """Clip the line at x = ``end``, and interpolate its y value there."""
     inside = sum(x <= end * (1 + 1e-9) for x in line.xs)
     if inside == len(line.xs):
@@ -317,35 +336,33 @@ def _y(share: float) -> float:
     return HEIGHT * (1 - share)
 
 
-def _path(line: Line, x_axis: Axis, y_axis: Axis, colour: str) -> Markup:
+def _path(line: Line, axes: Axes, color: str) -> Markup:
     pieces: list[str] = []
     pen_down = False
-    for x, y in zip(*downsample(list(line.xs), list(line.ys), BUCKETS)):
+    for x, y in zip(*downsample(line.xs, line.ys, BUCKETS)):
         if not math.isfinite(y):
             pen_down = False
             continue
-        place = f"{x_axis.place(x) * WIDTH:.1f} {_y(y_axis.place(y)):.1f}"
+        place = axes.point(x, y)
         pieces.append(f"L{place}" if pen_down else f"M{place}h0")  # "h0" draws an isolated point as a dot
         pen_down = True
-    return Markup('<path class="line {}" d="{}"/>').format(colour, "".join(pieces))
+    return markup('<path class="line {}" d="{}"/>', color, "".join(pieces))
 
 
-def _dots(line: Line, x_axis: Axis, y_axis: Axis, colour: str) -> Markup:
-    xs, ys = downsample(list(line.xs), list(line.ys), BUCKETS)
-    dots = "".join(
-        f"M{x_axis.place(x) * WIDTH:.1f} {_y(y_axis.place(y)):.1f}h0" for x, y in zip(xs, ys) if math.isfinite(y)
-    )
-    return _path(line, x_axis, y_axis, f"{colour} thin") + Markup('<path class="dots {}" d="{}"/>').format(colour, dots)
+def _dots(line: Line, axes: Axes, color: str) -> Markup:
+    xs, ys = downsample(line.xs, line.ys, BUCKETS)
+    dots = "".join(f"M{axes.point(x, y)}h0" for x, y in zip(xs, ys) if math.isfinite(y))
+    return _path(line, axes, f"{color} thin") + markup('<path class="dots {}" d="{}"/>', color, dots)
 
 
-def _poles(flags: Sequence[Flag], x_axis: Axis, y_axis: Axis) -> list[Markup]:
+def _poles(flags: Sequence[Flag], axes: Axes) -> list[Markup]:
     """Draw a vertical line for each flag, from the top of the chart down to a dot at the point that it labels."""
     out = []
     for flag in flags:
-        x, y = f"{x_axis.place(flag.x) * WIDTH:.1f}", f"{_y(y_axis.place(flag.y)):.1f}"
-        colour = f"c{flag.line % NUM_COLORS}"
-        out.append(Markup('<path class="pole {}" d="M{} 0V{}"/>').format(colour, x, y))
-        out.append(Markup('<path class="dots {}" d="M{} {}h0"/>').format(colour, x, y))
+        x, y = axes.point(flag.x, flag.y).split()
+        color = f"c{flag.line % NUM_COLORS}"
+        out.append(markup('<path class="pole {}" d="M{} 0V{}"/>', color, x, y))
+        out.append(markup('<path class="dots {}" d="M{} {}h0"/>', color, x, y))
     return out
 
 
@@ -359,20 +376,25 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
     ]
     wide, half = (lay_out(places, [width / whole for width in widths]) for whole in FLAG_WIDTHS)
     out = [
-        Markup(
+        markup(
             '<span class="flag{}" style="left:{}%;--own:var(--c{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}">'
-            "<span><b>{}</b> {}</span></span>"
-        ).format(
+            "<span><b>{}</b> {}</span></span>",
             " strong" * flag.strong,
             f"{100 * place:.2f}",
             flag.line % NUM_COLORS,
-            *(lane, int(flip), half_lane, int(half_flip)),
-            *(labels[flag.line], flag.text),
+            lane,
+            int(flip),
+            half_lane,
+            int(half_flip),
+            labels[flag.line],
+            flag.text,
         )
         for flag, place, (lane, flip), (half_lane, half_flip) in zip(flags, places, wide, half)
     ]
-    return Markup('<div class="flags" style="--lanes:{};--half-lanes:{}" aria-hidden="true">{}</div>').format(
-        *(1 + max(lane for lane, _ in lanes) for lanes in (wide, half)), Markup("").join(out)
+    return markup(
+        '<div class="flags" style="--lanes:{};--half-lanes:{}" aria-hidden="true">{}</div>',
+        *(1 + max(lane for lane, _ in lanes) for lanes in (wide, half)),
+        concat(out),
     )
 
 
@@ -411,24 +433,25 @@ def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int,
 def _level(level: tuple[float, str] | None, y_axis: Axis) -> Markup:
     if level is None:
         return Markup("")
-    return Markup('<div class="level" aria-hidden="true"><span style="top:{}%">{}</span></div>').format(
-        f"{100 * (1 - y_axis.place(level[0])):.2f}", level[1]
+    return markup(
+        '<div class="level" aria-hidden="true"><span style="top:{}%">{}</span></div>',
+        f"{100 * (1 - y_axis.place(level[0])):.2f}",
+        level[1],
     )
 
 
-def _bad(xs: Sequence[float], x_axis: Axis) -> list[Markup]:
+def _non_finite_marks(xs: Sequence[float], x_axis: Axis) -> list[Markup]:
     if not xs:
         return []
     places = sorted({round(x_axis.place(x) * WIDTH) for x in xs})
-    return [Markup('<path class="bad" d="{}"/>').format("".join(f"M{p} 0v14" for p in places))]
+    return [markup('<path class="bad" d="{}"/>', "".join(f"M{p} 0v14" for p in places))]
 
 
 def _figure(
     key: str,
     title: str,
-    described: str,
-    x_axis: Axis,
-    y_axis: Axis,
+    description: str,
+    axes: Axes,
     drawn: Sequence[Markup],
     legend: Sequence[tuple[str, str]],
     x_label: str,
@@ -437,38 +460,40 @@ def _figure(
     small: bool = False,
     over: str = "",
 ) -> Markup:
+    x_axis, y_axis = axes
     grid = "".join(f"M0 {_y(at):.1f}H{WIDTH}" for at, _ in y_axis.ticks)
     lines, glyphs = _marks(marks, x_axis)
-    y_labels = Markup("").join(
-        Markup('<span style="top:{}%">{}</span>').format(f"{100 * (1 - at):.2f}", text) for at, text in y_axis.ticks
+    y_labels = concat(
+        markup('<span style="top:{}%">{}</span>', f"{100 * (1 - at):.2f}", text) for at, text in y_axis.ticks
     )
-    x_labels = Markup("").join(
-        Markup('<span class="{}" style="left:{}%">{}</span>').format(
-            _edge(at) + (" odd" if number % 2 else ""), f"{100 * at:.2f}", text
+    x_labels = concat(
+        markup(
+            '<span class="{}" style="left:{}%">{}</span>',
+            _edge(at) + (" odd" if number % 2 else ""),
+            f"{100 * at:.2f}",
+            text,
         )
         for number, (at, text) in enumerate(x_axis.ticks)
     )
-    items = Markup("").join(Markup('<li><i class="swatch {}"></i>{}</li>').format(c, text) for c, text in legend)
-    return Markup(
+    return markup(
         '<figure class="{}"><figcaption>{}</figcaption><div class="plot">'
         '<div class="glyphs" aria-hidden="true">{}</div>'
         '<div class="y" aria-hidden="true">{}</div>'
         '<svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img" aria-labelledby="{}-t {}-d">'
         '<title id="{}-t">{}</title><desc id="{}-d">{}</desc><path class="grid" d="{}"/>{}{}</svg>'
-        '<div class="x" aria-hidden="true">{}</div><div class="xl" aria-hidden="true">{}</div>{}</div>{}{}</figure>'
-    ).format(
+        '<div class="x" aria-hidden="true">{}</div><div class="xl" aria-hidden="true">{}</div>{}</div>{}{}</figure>',
         "small" if small else "wide",
         title,
         glyphs,
         y_labels,
-        *(WIDTH, HEIGHT, key, key, key, title, key, described, grid),
+        *(WIDTH, HEIGHT, key, key, key, title, key, description, grid),
         lines,
-        Markup("").join(drawn),
+        concat(drawn),
         x_labels,
         x_label,
         over,
-        Markup('<ul class="legend">{}</ul>').format(items) if items else "",
-        Markup("<details><summary>Table</summary>{}</details>").format(table) if table else "",
+        _legend(legend) if legend else "",
+        markup("<details><summary>Table</summary>{}</details>", table) if table else "",
     )
 
 
@@ -485,11 +510,9 @@ def _marks(marks: Sequence[Mark], x_axis: Axis) -> tuple[Markup, Markup]:
         if mark.kind not in GLYPHS or not 0 <= (at := x_axis.place(mark.time)) <= 1.0001:
             continue
         if mark.kind in QUIET:
-            lines.append(
-                Markup('<path class="mark {}" d="M{} {}v12"/>').format(mark.kind, f"{at * WIDTH:.1f}", HEIGHT - 12)
-            )
+            lines.append(markup('<path class="mark {}" d="M{} {}v12"/>', mark.kind, f"{at * WIDTH:.1f}", HEIGHT - 12))
             continue
-        lines.append(Markup('<path class="mark {}" d="M{} 0V{}"/>').format(mark.kind, f"{at * WIDTH:.1f}", HEIGHT))
+        lines.append(markup('<path class="mark {}" d="M{} 0V{}"/>', mark.kind, f"{at * WIDTH:.1f}", HEIGHT))
         if groups and at - groups[-1][0] < 0.03:
             groups[-1][1].append(mark)
         else:
@@ -497,12 +520,12 @@ def _marks(marks: Sequence[Mark], x_axis: Axis) -> tuple[Markup, Markup]:
     glyphs = []
     for at, together in groups:
         kinds = dict.fromkeys(m.kind for m in together)
-        inner = Markup("").join(Markup('<b class="{}">{}</b>').format(kind, GLYPHS[kind]) for kind in kinds)
-        glyphs.append(Markup('<span class="{}" style="left:{}%">{}</span>').format(_edge(at), f"{100 * at:.2f}", inner))
-    return Markup("").join(lines), Markup("").join(glyphs)
+        inner = concat(markup('<b class="{}">{}</b>', kind, GLYPHS[kind]) for kind in kinds)
+        glyphs.append(markup('<span class="{}" style="left:{}%">{}</span>', _edge(at), f"{100 * at:.2f}", inner))
+    return concat(lines), concat(glyphs)
 
 
-def _describe(chart: Chart, y_text: Callable[[float], str], x_text: Callable[[float], str], log: bool) -> str:
+def _describe(chart: Chart, y_text: Formatter, x_text: Formatter, log: bool) -> str:
     parts = []
     for line in chart.lines:
         finite = [(x, y) for x, y in zip(line.xs, line.ys) if math.isfinite(y)]
@@ -518,10 +541,10 @@ def _describe(chart: Chart, y_text: Callable[[float], str], x_text: Callable[[fl
     return "; ".join(parts) + (" (log scale)" if log else "")
 
 
-def _points_table(
-    chart: Chart, y_text: Callable[[float], str], x_text: Callable[[float], str], rows: int = 40
-) -> Markup:
+def _points_table(chart: Chart, y_text: Formatter, x_text: Formatter, rows: int = 40) -> Markup:
     """Return a table of the chart's values. A line with more than ``rows`` points is summarized in bins."""
+    is_binned = any(len(line.xs) > rows for line in chart.lines)
+    columns = ["series", chart.x_label or "time", *(["mean", "min", "max"] if is_binned else ["value"])]
     out = []
     for line in chart.lines:
         per = max(1, math.ceil(len(line.xs) / rows))
@@ -529,14 +552,10 @@ def _points_table(
             piece = [y for y in line.ys[start : start + per] if math.isfinite(y)]
             xs = line.xs[start : start + per]
             where = x_text(xs[0]) if len(xs) == 1 else f"{x_text(xs[0])} to {x_text(xs[-1])}"
-            told = (
+            texts = (
                 [y_text(sum(piece) / len(piece)), y_text(min(piece)), y_text(max(piece))]
                 if piece
                 else ["not finite"] * 3
             )
-            out.append((line.label, where, *told) if per > 1 else (line.label, where, told[0]))
-    long = any(len(row) == 5 for row in out)
-    columns = ["series", chart.x_label or "time", *(["mean", "min", "max"] if long else ["value"])]
-    return html_table(
-        columns, [row if len(row) == len(columns) else (*row, row[2], row[2]) for row in out], chart.title
-    )
+            out.append((line.label, where, *texts)[: len(columns)])
+    return html_table(columns, out, chart.title)

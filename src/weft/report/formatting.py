@@ -3,16 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from weft.events import number
 from weft.plan import Plan
+
+Formatter = Callable[[float], str]
 
 
 def format_bytes(num_bytes: float) -> str:
     """Format a size: 25_400_000 -> "25.4 MB"."""
     value, unit = _scale(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
     return f"{value:g} {unit}"
+
+
+def format_bytes_range(sizes: Sequence[float]) -> str:
+    """Format the smallest and the largest size, or one size if they look the same."""
+    least, most = format_bytes(min(sizes)), format_bytes(max(sizes))
+    return least if least == most else f"{least} to {most}"
+
+
+def format_metrics(metrics: Mapping[str, float | None], separator: str = "  ") -> str:
+    return separator.join(f"{name} {format_metric(number(value))}" for name, value in metrics.items())
 
 
 def format_count(count: float) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import bisect
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +16,7 @@ from weft.events import Event, number
 from weft.report.formatting import (
     format_bytes,
     format_members,
-    format_metric,
+    format_metrics,
     format_resize,
     format_seconds,
     format_view,
@@ -56,6 +56,9 @@ class Member(MemberTotals):
     def peak(self, key: str) -> float:
         """Return the maximum of ``key`` over the "usage" events, or 0 if none has it."""
         return max((float(values.get(key, 0)) for _, values in self.usage), default=0.0)
+
+
+Members = dict[MemberKey, Member]
 
 
 @dataclass(frozen=True)
@@ -203,7 +206,7 @@ def describe(event: Event) -> str | None:
         case "started":
             return f"pid {values.get('pid', '?')}"
         case "eval":
-            return ", ".join(f"{name} {format_metric(number(value))}" for name, value in values.items())
+            return format_metrics(values, ", ")
         case "saved":
             return f"{format_bytes(values['bytes'])} in {format_seconds(values['seconds'])}: {values['path']}"
         case "equivalence":
@@ -243,7 +246,7 @@ def describe(event: Event) -> str | None:
 # -- series for charts ----------------------------------------------------------------------------------------------
 
 
-def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
+def downsample(xs: Sequence[float], ys: Sequence[float], buckets: int) -> tuple[list[float], list[float]]:
     """Thin out a series for plotting, while keeping its spikes and gaps visible.
 
     The x range is divided into ``buckets`` equal intervals. Each interval keeps its minimum, its maximum and at most
@@ -268,7 +271,7 @@ def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[flo
     return [xs[i] for i in order], [ys[i] for i in order]
 
 
-def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
+def means(xs: Sequence[float], ys: Sequence[float], buckets: int) -> tuple[list[float], list[float]]:
     """Smooth a series by averaging consecutive points into at most ``buckets`` points. Non-finite y are ignored."""
     size = math.ceil(len(xs) / buckets)
     out_x: list[float] = []

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import datetime
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 from markupsafe import Markup, escape
@@ -16,7 +15,8 @@ from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_count, format_members, format_metric, format_seconds
-from weft.report.history import History, Member
+from weft.report.history import History, Members
+from weft.report.html_elements import PageSection
 from weft.report.page.event_table import event_table
 from weft.report.page.learning_curves import learning_curves
 from weft.report.page.pattern_sections import pattern_sections, render_section
@@ -26,12 +26,10 @@ from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
-from weft.report.run_state import MemberKey
-from weft.report.templating import render_template
+from weft.report.templating import now, render_template
 from weft.serialization.bounded_json import decode_json
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
-from weft.version import __version__
 
 MAX_LOGGED_FACTS = 6
 OUTCOMES = {
@@ -70,8 +68,7 @@ def render_for_upload(folder: RunFolder) -> str:
 
 def render(folder: RunFolder, ended: bool = False) -> str:
     """Render the report. With ``ended``, treat training as over even if a process still holds the run folder."""
-    config, plan, writer = folder.config(), read_plan(folder), None if ended else folder.writer()
-    page = Page(folder, config, plan, History(events_of(folder)), writer)
+    page = RunPage(folder, writer=None if ended else folder.writer())
     return render_template("weft.report", "report.html.j2", page=page)
 
 
@@ -90,19 +87,15 @@ def events_of(folder: RunFolder) -> Iterable[Event]:
     return read_events(folder.events) if folder.events.exists() else ()
 
 
-class PageSection(NamedTuple):
-    key: str
-    title: str
-    body: Markup
-
-
-class Page:
+class RunPage:
     """The data of one run, prepared for the HTML report's template."""
 
-    def __init__(
-        self, folder: RunFolder, config: Config, plan: Plan | None, history: History, writer: int | None
-    ) -> None:
-        self.folder, self.config, self.plan, self.history, self.writer = folder, config, plan, history, writer
+    def __init__(self, folder: RunFolder, writer: int | None) -> None:
+        self.folder = folder
+        self.writer = writer
+        self.config = folder.config()
+        self.plan = read_plan(folder)
+        self.history = history = History(events_of(folder))
         self.result = folder.result() or {}
         self.outcome = history.outcome(writer)
         self.members = dict(sorted(history.members.items()))
@@ -116,47 +109,36 @@ class Page:
         return OUTCOMES[self.outcome]
 
     @property
-    def limit(self) -> str:
-        """The run's bottleneck and the suggested remedy."""
-        return str(self.result.get("bottleneck") or "")
+    def _progress(self) -> str:
+        total = f" of {self.plan.steps:,}" if self.plan and self.plan.steps else ""
+        return f"{self.history.completed_step:,}{total}"
 
     @property
-    def _of_steps(self) -> str:
-        return f" of {self.plan.steps:,}" if self.plan and self.plan.steps else ""
-
-    @property
-    def told(self) -> str:
+    def description(self) -> str:
         """A short description of the outcome."""
-        h, of = self.history, self._of_steps
+        h = self.history
+        progress = self._progress
         own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
         resume_hint = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
                 if why := self.result.get("ended_early"):
-                    return f"Training ended early at step {h.completed_step:,}{of}: {why}."
+                    return f"Training ended early at step {progress}: {why}."
                 return f"Completed all {h.completed_step:,} steps in {format_seconds(h.seconds)}."
             case "going":
-                return f"As of {self.made}, the run is at step {h.completed_step:,}{of} (pid {self.writer})."
+                return f"As of {now()}, the run is at step {progress} (pid {self.writer})."
             case "stopped":
-                return f"The run was stopped{'' if own_loop else ' and saved'} at step {h.completed_step:,}{of}.{resume_hint}"
+                return f"The run was stopped{'' if own_loop else ' and saved'} at step {progress}.{resume_hint}"
             case "failed":
                 event = self.history.failure
                 assert event is not None
                 who = format_members(event.role, [event.member])
-                return f"{who} failed after step {h.completed_step:,}{of}: {event.values['cause']}"
+                return f"{who} failed after step {progress}: {event.values['cause']}"
             case _:
                 return (
-                    f"The last recorded step is {h.completed_step:,}{of}. The launcher was killed, or the machine went "
+                    f"The last recorded step is {progress}. The launcher was killed, or the machine went "
                     f"down.{resume_hint}"
                 )
-
-    @property
-    def made(self) -> str:
-        return f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S %Z}"
-
-    @property
-    def version(self) -> str:
-        return __version__
 
     @property
     def facts(self) -> list[tuple[str, str]]:
@@ -164,7 +146,7 @@ class Page:
         h = self.history
         rows = [
             ("workers", str(self.config.workers)),
-            ("steps", f"{h.completed_step:,}{self._of_steps}"),
+            ("steps", self._progress),
             ("total time", format_seconds(h.seconds)),
         ]
         workers = [member for (role, _), member in self.members.items() if role == "worker"]
@@ -214,7 +196,7 @@ class Page:
         return [*found, PageSection("config", "Configuration", format_settings(self.config))]
 
 
-def fault_timeline(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
+def fault_timeline(members: Members, timeline: Timeline) -> Markup:
     """Render the speed of each process over time, with markers for the faults of `weft chaos` and their effects."""
     lines = [
         timeline.rate_line(format_members(role, [number]), [(t.begin, t.end, t.steps) for t in member.ticks])

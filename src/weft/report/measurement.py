@@ -115,7 +115,7 @@ class Cumulative(NamedTuple):
     sent: float = 0.0
 
 
-def interpolate(reports: list[Cumulative], step: int) -> Cumulative:
+def interpolate(reports: list[Cumulative], step: float) -> Cumulative:
     """Return a process's totals at ``step``, interpolated linearly between its reports."""
     index = bisect_right(reports, step, key=lambda report: report.step)
     before = reports[index - 1]

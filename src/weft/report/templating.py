@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import datetime
+
 import jinja2
+
+from weft.version import __version__
 
 
 def render_template(package: str, name: str, /, **values: object) -> str:
@@ -12,4 +16,8 @@ def render_template(package: str, name: str, /, **values: object) -> str:
     """
     loader = jinja2.ChoiceLoader([jinja2.PackageLoader(package), jinja2.PackageLoader("weft.report")])
     environment = jinja2.Environment(loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
-    return environment.get_template(name).render(**values)
+    return environment.get_template(name).render(now=now(), version=__version__, **values)
+
+
+def now() -> str:
+    return f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S %Z}"

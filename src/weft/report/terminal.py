@@ -11,7 +11,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from rich.ansi import AnsiDecoder
@@ -27,9 +26,11 @@ from weft.events import AgreedPayload, Event, PrivacyPayload, SitesPayload, numb
 from weft.plan import Plan
 from weft.report.formatting import (
     format_bytes,
+    format_bytes_range,
     format_count,
     format_members,
     format_metric,
+    format_metrics,
     format_resize,
     format_seconds,
     format_share,
@@ -67,7 +68,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
-    takes: Rows = [
+    resources: Rows = [
         *_member_facts(plan),
         *_link_facts(plan, brief),
         *_memory_facts(plan, brief),
@@ -79,13 +80,13 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
         if plan.choices:
             chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
             training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
-        return Group(*head, LabeledRows([*takes, *training, *notes]))
+        return Group(*head, LabeledRows([*resources, *training, *notes]))
     reasons: Rows = [("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()]
     return Group(
         *head,
         LabeledRows(plan.answers.items()),
         Text(),
-        LabeledRows(takes),
+        LabeledRows(resources),
         Text(),
         LabeledRows([*training, *reasons, *notes]),
     )
@@ -93,20 +94,20 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
 
 def _member_facts(plan: Plan) -> Rows:
     """Return the plan's rows about processes. Processes with the same role, device and workload share a row."""
-    alike = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
+    groups = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
         (
             format_members(role, [m.member for m in members]),
             " · ".join([device, *([f"{examples:,} examples per step"] if examples else []), does]),
         )
-        for (role, device, does, examples), members in alike.items()
+        for (role, device, does, examples), members in groups.items()
     ]
 
 
 def _link_facts(plan: Plan, brief: bool) -> Rows:
-    alike = _group_by(plan.links, lambda link: (link.transport, link.bytes_per_step, link.what))
+    groups = _group_by(plan.links, lambda link: (link.transport, link.bytes_per_step, link.what))
     rows: Rows = []
-    for (transport, num_bytes, what), links in alike.items():
+    for (transport, num_bytes, what), links in groups.items():
         who = links[0].members
         if len(links) > 1:
             who += f" … {links[-1].members} ({len(links)} links)"
@@ -120,10 +121,10 @@ def _link_facts(plan: Plan, brief: bool) -> Rows:
 
 
 def _memory_facts(plan: Plan, brief: bool) -> Rows:
-    alike = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
+    groups = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
     rows: Rows = []
-    for (role, memory), members in alike.items():
-        who = "per process" if len(alike) == 1 else format_members(role, [m.member for m in members])
+    for (role, memory), members in groups.items():
+        who = "per process" if len(groups) == 1 else format_members(role, [m.member for m in members])
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
         rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {who}{parts}")))
     return rows
@@ -171,7 +172,7 @@ class LiveView:
             self._draw()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *exc: object) -> None:
         for member, line in self._lines.finish().items():
             self._print_output(member, line)
         if self._live:
@@ -180,19 +181,19 @@ class LiveView:
             self._live.stop()
 
     def on_event(self, event: Event) -> None:
-        news = self._message_for(event)
+        message = self._message_for(event)
         self.summary.add(event)
-        if news is None:
+        if message is None:
             self.on_idle()
         elif not self._live:
-            self._print_plain(news.plain)
+            self._print_plain(message.plain)
         elif event.kind == "saved":
-            self._saved = news
+            self._saved = message
             self.on_idle()
         elif event.kind == "eval":
             self._draw()
         else:
-            print_unwrapped(news, self._console)  # printed permanently, above the live view
+            print_unwrapped(message, self._console)  # printed permanently, above the live view
             self._draw()
 
     def on_output(self, member: int, text: str) -> None:
@@ -212,7 +213,7 @@ class LiveView:
         elif not self._live and waited >= LINE_EVERY_S:
             for member, line in self._lines.unfinished.items():
                 self._print_output(member, line)
-            if self.summary.members or self.summary.missing_workers or self.summary.latest(SitesPayload):
+            if self.summary.members or self.summary.missing_workers or "sites" in self.summary.latest_values:
                 self._print_plain(self._line())
             self._shown = self._clock()
 
@@ -221,7 +222,7 @@ class LiveView:
         values, step = event.values, event.step
         match event.kind:
             case "eval":
-                return Text(f"step {step}: validation {_metrics(values)}")
+                return Text(f"step {step}: validation {format_metrics(values)}")
             case "saved":
                 seconds = format_seconds(values["seconds"])
                 return Text(f"step {step}: saved {format_bytes(values['bytes'])} in {seconds}")
@@ -291,13 +292,13 @@ class LiveView:
             parts.append(f"consensus distance {format_metric(number(agreed['distance']))}")
         if sites:
             parts[-1] = _sites(sites)
-        return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
+        return "  ".join([*parts, f"{left} left"] if (left := self._time_left()) else parts)
 
     def _waiting(self) -> str:
         missing = self.summary.missing_workers
         return f"waiting for {missing} more worker{'s' * (missing > 1)} to join (--min-workers)"
 
-    def _left(self) -> str:
+    def _time_left(self) -> str:
         speed = self.summary.steps_per_s
         return format_seconds(round((self.plan.steps - self.summary.step) / speed)) if speed else ""
 
@@ -319,7 +320,7 @@ class LiveView:
             up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} processes are up", "dim")
             return Group(title, up, *self._unfinished())
         done = format_share(s.step / max(1, steps))
-        left = self._left()
+        left = self._time_left()
         rows: Rows = [
             ("step", Progress(s.step, steps, f"{done}  {left} left" if left else done)),
             *([("loss", Curve(s.curve.points, 2, s.loss))] if s.has_loss else []),
@@ -327,7 +328,7 @@ class LiveView:
         ]
         if s.evals:
             at, metrics = s.evals[-1]
-            rows.append(("validation", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
+            rows.append(("validation", Text.assemble((format_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
         speed = f"{format_count(s.speed.examples_per_s)} examples/s"
         rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
         if agreed := s.latest(AgreedPayload):
@@ -421,12 +422,15 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
     if privacy := summary.latest(PrivacyPayload):
         metrics.pop("epsilon", None)
-    rows: Rows = [("validation", Text(_metrics(metrics), "bold"))]
+    rows: Rows = [("validation", Text(format_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):
         rows.append(
-            ("best", Text.assemble((_metrics(result["best_metrics"]), "bold"), f"  at step {result['best_step']}"))
+            (
+                "best",
+                Text.assemble((format_metrics(result["best_metrics"]), "bold"), f"  at step {result['best_step']}"),
+            )
         )
     if result.get("ended_early"):
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
@@ -505,9 +509,7 @@ def _agreement(values: AgreedPayload) -> str:
 
 
 def _sent(summary: Summary) -> str:
-    each = [m.bytes_per_step for m in summary.members.values()]
-    least, most = format_bytes(min(each)), format_bytes(max(each))
-    between = least if least == most else f"{least} to {most}"
+    between = format_bytes_range([m.bytes_per_step for m in summary.members.values()])
     return f"{format_bytes(summary.total.bytes_sent)} total · {between} per process per step"
 
 
@@ -627,10 +629,6 @@ def _title(plan: Plan, right: Text) -> Text:
 
 def _tier(tier: str) -> Text:
     return Text(tier, TIER_STYLE.get(tier, ""))
-
-
-def _metrics(metrics: Mapping[str, float | None]) -> str:
-    return "  ".join(f"{name} {format_metric(number(value))}" for name, value in metrics.items())
 
 
 def _shares_text(shares: Mapping[str, float]) -> Text:

@@ -32,6 +32,11 @@ SUMS = (
 USAGE_S = 1.0
 
 
+def sum_reports(reports: list[StepReport]) -> dict[str, float]:
+    """Return the additive values of a "ticks" event."""
+    return {name: float(sum(getattr(report, name) for report in reports)) for name in SUMS}
+
+
 class Reporter:
     """Sends a process's events to the driver, and batches the statistics of consecutive steps into one message."""
 
@@ -40,8 +45,8 @@ class Reporter:
     ) -> None:
         self.seat, self.usage, self.clock, self.step = seat, usage, clock, 0
         self.rank, self.world, self.leads = seat.spec.member, world, seat.spec.member == lead
-        self._sent = self._sampled = clock()
-        self._joined, self._begun = True, 0
+        self._flushed_s = self._sampled_s = clock()
+        self._has_global_loss, self._start_step = True, 0
         self._clear()
 
     def _clear(self) -> None:
@@ -53,17 +58,17 @@ class Reporter:
         self.seat.send({"event": msgspec.to_builtins(event)})
 
     def begin(self, step: int) -> None:
-        self.step = self._begun = step
+        self.step = self._start_step = step
         self._clear()
         self.send("started", pid=os.getpid())
         self.sample()
 
     def add(self, point: SafePoint) -> None:
         r = point.report
-        joined = len(r.weights) == self.world or (self.leads and bool(r.staleness))
-        if joined != self._joined:
+        has_global_loss = len(r.weights) == self.world or (self.leads and bool(r.staleness))
+        if has_global_loss != self._has_global_loss:
             self.flush()  # a tick holds either global or local losses, never both
-            self._joined = joined
+            self._has_global_loss = has_global_loss
         # other peers have advanced the step
         if point.link is not None and (point.version > self.step + 1 or not r.weights):
             self.flush()
@@ -74,7 +79,7 @@ class Reporter:
             self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
         if r.memory is not None:
             self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
-        if self.clock() - self._sent >= TICK_S or self.step == self._begun + 1:
+        if self.clock() - self._flushed_s >= TICK_S or self.step == self._start_step + 1:
             self.flush()
 
     def flush(self) -> None:
@@ -85,8 +90,10 @@ class Reporter:
             ]
             values: dict[str, Any] = {}
             if any(r.losses for r in reports):
-                values["loss" if self._joined else "own_loss"] = [x if math.isfinite(x) else None for x in losses]
-                if not self._joined:
+                values["loss" if self._has_global_loss else "own_loss"] = [
+                    x if math.isfinite(x) else None for x in losses
+                ]
+                if not self._has_global_loss:
                     values["own_weight"] = weights
             if staleness := Counter(tau for r in reports for tau in r.staleness):
                 values["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
@@ -95,10 +102,10 @@ class Reporter:
                 sent.update(r.sent)
             if sent:
                 values["sent"] = dict(sent)
-            values |= {name: float(sum(getattr(r, name) for r in reports)) for name in SUMS}
+            values |= sum_reports(reports)
             self.send("ticks", first=min(self._first, self.step), last=self.step, **values)
-        self._sent = self.clock()
-        if self._sent - self._sampled >= USAGE_S:
+        self._flushed_s = self.clock()
+        if self._flushed_s - self._sampled_s >= USAGE_S:
             self.sample()
         self._clear()
 
@@ -107,5 +114,5 @@ class Reporter:
         self.sample()
 
     def sample(self) -> None:
-        self._sampled = self.clock()
+        self._sampled_s = self.clock()
         self.send("usage", **self.usage.sample())

@@ -22,7 +22,7 @@ from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
-from weft.runtime.reporter import SUMS, TICK_S, USAGE_S
+from weft.runtime.reporter import TICK_S, USAGE_S, sum_reports
 from weft.scripts.console import Warnings
 from weft.scripts.process import Process
 from weft.scripts.rendezvous import Rendezvous
@@ -129,7 +129,7 @@ class Recorder:
         if report.bytes_sent:
             self.flush()
             self._end_if_spent(report, steps=0)
-            self.tell("ticks", first=self.step + 1, last=self.step, **{n: float(getattr(report, n)) for n in SUMS})
+            self.tell("ticks", first=self.step + 1, last=self.step, **sum_reports([report]))
 
     def _end_if_spent(self, report: StepReport, steps: int = 1) -> None:
         """End a trial whose budget was used up before this step, which gave it time to log its last metrics."""
@@ -145,8 +145,7 @@ class Recorder:
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()
         if reports:
-            sums = {name: float(sum(getattr(each, name) for each in reports)) for name in SUMS}
-            self.tell("ticks", first=self.step - len(reports) + 1, last=self.step, **sums)
+            self.tell("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports))
             if self._ticked - self._sampled >= USAGE_S:
                 self._sampled = self._ticked
                 self.tell("usage", **self._usage.sample())

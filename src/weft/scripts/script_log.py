@@ -145,11 +145,7 @@ class ScriptLog(RunLog):
         return RunResult(
             loss=self.logged.get("loss", math.nan),
             train_loss=math.nan,
-            metrics={
-                name: value
-                for name, value in self.logged.items()
-                if name not in RunResult.__dataclass_fields__
-            },
+            metrics={name: value for name, value in self.logged.items() if name not in RunResult.__dataclass_fields__},
             steps=totals.step,
             seconds=time.monotonic() - self._started_s,
             examples_per_s=totals.speed.examples_per_s,

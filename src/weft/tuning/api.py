@@ -113,6 +113,7 @@ def tune(
         >>> print(study.command(study.best))
     """
     settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
+    watcher = watcher or Watcher()
     counts = _checked_counts(trials, seeds, parallel, show)
     if isinstance(pattern, Pattern):
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
@@ -140,7 +141,7 @@ def tune(
         if counts.get("seeds", 1) > 1:
             check_takes_seed(definition.request if definition else request, "--seeds")
         if definition is None and of_script:
-            definition = define_script(request, dimensions, watcher or Watcher(), signals)
+            definition = define_script(request, dimensions, watcher, signals)
         elif definition is None:
             definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
             check_none_accepted(definition.space, space or {})
@@ -149,7 +150,7 @@ def tune(
             with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
                 gpus = gpu_names(runners[0].submit(count_gpus).result())
                 resources = Resources(max(1, int(usable_cores())), gpus, parallel)
-                _work(Search(storage, task_class, resources, runners, watcher or Watcher()), signals)
+                _work(Search(storage, task_class, resources, runners, watcher), signals)
         found = Study(definition, storage.trials(), {}, storage.folder)
         if found.best is None and not show:
             raise common_failure(found.trials, storage.shown, definition.trials)
@@ -160,7 +161,7 @@ def tune(
         with storage.locked():  # several launchers may finish at the same time
             write_page(found)
     except RunFolderError as error:  # still return the result
-        (watcher or Watcher()).on_warning(error.message)
+        watcher.on_warning(error.message)
     return found
 
 

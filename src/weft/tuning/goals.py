@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, cast
+from typing import cast
 
 import msgspec
 
 from weft.errors import ConfigError, UnknownName
+from weft.report.measurement import Direction
 
 #: Goals in addition to the task's metrics, measured as in `weft compare`: training time, and bytes sent per worker.
 SECONDS, BYTES = "seconds", "bytes"
@@ -17,7 +18,7 @@ Metrics = Mapping[str, float]
 
 class Goal(msgspec.Struct, frozen=True):
     metric: str
-    direction: Literal["min", "max"]
+    direction: Direction
 
 
 def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
@@ -37,7 +38,7 @@ def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
             )
         if metric in goals:
             raise ConfigError(f"--goal lists {metric} twice. Remove one.")
-        goals[metric] = Goal(metric, cast(Literal["min", "max"], direction))
+        goals[metric] = Goal(metric, cast(Direction, direction))
     return list(goals.values())
 
 

@@ -11,8 +11,8 @@ from markupsafe import Markup
 
 from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Axis, format_tick, line_chart, make_axis, share_bars
-from weft.report.formatting import format_metric, format_share
-from weft.report.html_elements import note
+from weft.report.formatting import Formatter, format_metric, format_share
+from weft.report.html_elements import concat, markup, note
 from weft.tuning.goals import BYTES, SECONDS, Goal
 from weft.tuning.importance import importance_caveat
 from weft.tuning.results import Study, Trial
@@ -48,7 +48,7 @@ def _of_dimension(dimension: Dimension) -> Coordinate:
     return Coordinate(name, ticks, lambda t: axis.place(float(t.params[name])) if name in t.params else UNSET)
 
 
-def _tick_text(metric: str) -> Callable[[float], str]:
+def _tick_text(metric: str) -> Formatter:
     return partial(format_goal, metric) if metric in (SECONDS, BYTES) else format_tick
 
 
@@ -76,15 +76,22 @@ def parallel_coordinates(study: Study) -> Markup:
         parts.append(path.format("best" if trial in front else trial.state, points, trial.number, format_params(trial)))
     for x, axis in zip(xs, axes):
         parts.append(
-            Markup('<path class="mark" d="M{0} {1}V{2}"/><text class="name" x="{0}" y="18">{3}</text>').format(
-                x, y(0), y(1), axis.name
+            markup(
+                '<path class="mark" d="M{0} {1}V{2}"/><text class="name" x="{0}" y="18">{3}</text>',
+                x,
+                y(0),
+                y(1),
+                axis.name,
             )
         )
-        parts += [Markup('<text x="{}" y="{}">{}</text>').format(x - 6, y(at) + 4, text) for at, text in axis.ticks]
-    return Markup(
+        parts += [markup('<text x="{}" y="{}">{}</text>', x - 6, y(at) + 4, text) for at, text in axis.ticks]
+    return markup(
         '<svg class="coordinates" viewBox="0 0 {} {}" role="img" '
-        'aria-label="Settings and result of each trial, as in the table">{}</svg>'
-    ).format(WIDTH, HEIGHT, Markup("").join(parts))
+        'aria-label="Settings and result of each trial, as in the table">{}</svg>',
+        WIDTH,
+        HEIGHT,
+        concat(parts),
+    )
 
 
 def history(study: Study) -> Markup:
@@ -117,7 +124,7 @@ def pareto_fronts(study: Study) -> Markup:
                 x_text=partial(format_goal, other),
             )
         )
-    return Markup("").join(charts)
+    return concat(charts)
 
 
 def curves(study: Study) -> Markup:

@@ -31,8 +31,8 @@ class Live(Watcher):
     def on_begin(self, definition: Definition, join_command: str) -> None:
         self.metrics = [goal.metric for goal in definition.goals]
         goals = ", ".join(f"{goal.metric} ({goal.direction})" for goal in definition.goals)
-        self._say(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
-        self._say(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
+        self._print(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
+        self._print(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
         super().on_turn(trials, total, running, warned)
@@ -41,7 +41,7 @@ class Live(Watcher):
         self.status.update(f"{ended} of {max(total, len(trials))} ended · {own or 'waiting for other launchers'}")
 
     def on_warning(self, text: str) -> None:
-        self._say(f"warning: {text}")
+        self._print(f"warning: {text}")
 
     def on_end(self, trial: Trial) -> None:
         what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
@@ -51,10 +51,10 @@ class Live(Watcher):
         else:
             figures = ", ".join(f"{name} {table.format_goal(name, trial.metrics[name])}" for name in self.metrics)
             how += f" at step {trial.steps}, {figures}"
-        self._say(f"trial {trial.number} ({what}): {how}")
+        self._print(f"trial {trial.number} ({what}): {how}")
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        self._say(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
+        self._print(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
 
     def show(self, study: Study, whole: bool) -> None:
         """Print the results. The last line is the command that reproduces a winning trial."""
@@ -70,17 +70,17 @@ class Live(Watcher):
         if len(rows) > shown.row_count:
             hidden = len(rows) - shown.row_count
             more = "1 more trial is" if hidden == 1 else f"{hidden} more trials are"
-            self._say(f"{more} not shown. See the HTML page, or use --show.")
+            self._print(f"{more} not shown. See the HTML page, or use --show.")
         if study.importance:
-            self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
+            self._print("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
             if caveat := importance_caveat(study.ranking):
-                self._say(caveat)
+                self._print(caveat)
         for line in table.remarks(study):
-            self._say(line)
+            self._print(line)
         if (study.folder / PAGE).exists():
-            self._say(f"page  {study.folder / PAGE}")
+            self._print(f"page  {study.folder / PAGE}")
         for words, command in table.winners(study):
-            self._say(f"\n{words}\n{command}")
+            self._print(f"\n{words}\n{command}")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self.console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)

@@ -145,8 +145,8 @@ def _slow_loader(profiles: Sequence[_StepProfile], slowest: int, setup: RunSetup
     usual = statistics.median(w.loading for r, w in enumerate(profiles) if r != slowest)
     return Diagnosis(
         "loading",
-        f"loading: worker {slowest} takes {_ms(profiles[slowest].loading)} per step to load its examples, and the others take "
-        f"{_ms(usual)}. Check the storage that it reads from.{_balance_remedy(setup, slowest)}",
+        f"loading: worker {slowest} takes {_ms(profiles[slowest].loading)} per step to load its examples, and the "
+        f"others take {_ms(usual)}. Check the storage that it reads from.{_balance_remedy(setup, slowest)}",
     )
 
 

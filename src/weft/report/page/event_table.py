@@ -10,7 +10,7 @@ from weft.events import Event
 from weft.report.charts import GLYPHS
 from weft.report.formatting import format_members, format_seconds
 from weft.report.history import History, Mark
-from weft.report.html_elements import html_table, note
+from weft.report.html_elements import html_table, markup, note
 from weft.utils.tracebacks import for_user
 
 MAX_EVENTS = 300
@@ -43,13 +43,15 @@ def _select(marks: Sequence[Mark]) -> list[Mark]:
 
 
 def _row(mark: Mark) -> tuple[object, ...]:
-    kind = Markup('<b class="{}">{} {}</b>').format(mark.kind, GLYPHS.get(mark.kind, "·"), mark.kind)
+    kind = markup('<b class="{}">{} {}</b>', mark.kind, GLYPHS.get(mark.kind, "·"), mark.kind)
     return format_seconds(max(0.0, mark.time)), mark.step, kind, mark.who, mark.text
 
 
 def _traceback(failure: Event | None) -> Markup:
     if failure is None or not failure.values.get("traceback"):
         return Markup("")
-    return Markup("<h3>Traceback of {}</h3><pre>{}</pre>").format(
-        format_members(failure.role, [failure.member]), for_user(failure.values["traceback"]).rstrip()
+    return markup(
+        "<h3>Traceback of {}</h3><pre>{}</pre>",
+        format_members(failure.role, [failure.member]),
+        for_user(failure.values["traceback"]).rstrip(),
     )

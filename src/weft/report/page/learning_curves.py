@@ -8,7 +8,7 @@ from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.history import History
-from weft.report.html_elements import html_table, note
+from weft.report.html_elements import concat, html_table, note
 
 MAX_DOTS = 50
 
@@ -52,7 +52,7 @@ def _metric_charts(history: History) -> Markup:
         if name != "loss" and len(metric.steps) > 1:
             line = Line("validation", metric.steps, metric.values, dots=True)
             charts.append(line_chart(f"metric{number}", Chart(f"Validation {name}", "step", [line]), format_metric))
-    return Markup("").join(charts)
+    return concat(charts)
 
 
 def _metrics_measured_once(history: History) -> Markup:

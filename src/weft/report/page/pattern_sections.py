@@ -14,7 +14,7 @@ from weft.patterns import registry
 from weft.patterns.report_sections import Section
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
-from weft.report.html_elements import html_table
+from weft.report.html_elements import html_table, markup
 
 
 def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Section]:
@@ -28,10 +28,10 @@ def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Sectio
 
 def render_section(section: Section, key: str) -> Markup:
     """Render a pattern's section. ``key`` is the prefix for the ids of its charts."""
-    body = Markup("<p>{}</p>").format(section.text) if section.text else Markup("")
+    body = markup("<p>{}</p>", section.text) if section.text else Markup("")
     for drawing in section.drawings:
         data = base64.b64encode(drawing.svg.encode()).decode()
-        body += Markup('<img src="data:image/svg+xml;base64,{}" alt="{}">').format(data, drawing.alt)
+        body += markup('<img src="data:image/svg+xml;base64,{}" alt="{}">', data, drawing.alt)
     for number, chart in enumerate(section.charts):
         body += line_chart(f"{key}-{number}", chart, format_metric)
     for table in section.tables:
@@ -46,4 +46,4 @@ def render_section(section: Section, key: str) -> Markup:
 
 
 def image(png: str, alt: str) -> Markup:
-    return Markup('<img src="data:image/png;base64,{}" alt="{}">').format(png, alt) if png else Markup("")
+    return markup('<img src="data:image/png;base64,{}" alt="{}">', png, alt) if png else Markup("")

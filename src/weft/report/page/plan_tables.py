@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from markupsafe import Markup
 
 from weft.plan import MemberPlan, Plan
 from weft.report.formatting import format_bytes, format_members, plan_examples, plan_length, plan_size
-from weft.report.history import Member
+from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
-from weft.report.run_state import MemberKey
 
 MAX_ROWS = 300
 MEMORY_NOTE = (
@@ -21,7 +18,7 @@ MEMORY_NOTE = (
 )
 
 
-def plan_tables(plan: Plan | None, members: Mapping[MemberKey, Member]) -> Markup:
+def plan_tables(plan: Plan | None, members: Members) -> Markup:
     """Render the plan. ``members`` holds the measurements of each process."""
     if plan is None:
         return note("The run ended before it was planned.")
@@ -49,7 +46,7 @@ def _roles(plan: Plan) -> Markup:
     return html_table(["process", "device", "responsibility", "examples per step"], rows, "Processes")
 
 
-def _memory(plan: Plan, members: Mapping[MemberKey, Member]) -> Markup:
+def _memory(plan: Plan, members: Members) -> Markup:
     rows = [
         (*_predicted_memory(planned), *_measured_memory(members.get((planned.role, planned.member))))
         for planned in plan.members[:MAX_ROWS]

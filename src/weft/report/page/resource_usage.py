@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from markupsafe import Markup
 
 from weft.patterns.report_sections import Line
-from weft.report.formatting import format_bytes, format_members
-from weft.report.history import Member
-from weft.report.html_elements import html_table, note
+from weft.report.formatting import Formatter, format_bytes, format_members
+from weft.report.history import Members
+from weft.report.html_elements import concat, html_table, note
 from weft.report.page.timeline import Timeline
 from weft.report.run_state import MemberKey
 
 #: For each chart: the key in a "usage" event, the title, and the value formatter.
-CHARTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
+CHARTS: tuple[tuple[str, str, Formatter], ...] = (
     ("cpu_percent", "CPU utilization (100 % is one core)", "{:.0f} %".format),
     ("rss_bytes", "Memory (resident)", format_bytes),
     ("gpu_bytes", "GPU memory reserved", format_bytes),
@@ -32,7 +32,7 @@ class ProcessUsage(NamedTuple):
     samples: list[Sample]
 
 
-def resource_usage(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
+def resource_usage(members: Members, timeline: Timeline) -> Markup:
     processes = _by_process(members)
     if not processes:
         return note("No process has reported its CPU and memory usage.")
@@ -41,10 +41,10 @@ def resource_usage(members: Mapping[MemberKey, Member], timeline: Timeline) -> M
         lines = [line for process in processes if (line := _line(process, key)).xs]
         if lines:
             charts.append(timeline.chart(key, title, lines, text))
-    return Markup("").join(charts) + _table(processes)
+    return concat(charts) + _table(processes)
 
 
-def _by_process(members: Mapping[MemberKey, Member]) -> list[ProcessUsage]:
+def _by_process(members: Members) -> list[ProcessUsage]:
     """Group the samples by process. Workers that are threads of one process are merged."""
     found: dict[Any, tuple[list[MemberKey], list[Sample]]] = {}
     for who, member in members.items():

@@ -9,10 +9,10 @@ from markupsafe import Markup
 
 from weft.report.charts import area_chart, share_bars, share_legend
 from weft.report.formatting import format_members, format_seconds, format_share
-from weft.report.history import Member
-from weft.report.html_elements import html_table, note
+from weft.report.history import Member, Members
+from weft.report.html_elements import concat, html_table, markup, note
 from weft.report.page.timeline import Timeline
-from weft.report.run_state import SHARES, MemberKey
+from weft.report.run_state import SHARES
 
 MAX_CHARTS = 16
 OTHER = "other"  # startup, evaluation and checkpointing
@@ -23,7 +23,7 @@ EXPLANATION = Markup(
 )
 
 
-def time_shares(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
+def time_shares(members: Members, timeline: Timeline) -> Markup:
     """Render each process's time breakdown as a stacked bar and a table row.
 
     The first ``MAX_CHARTS`` processes also get a chart of how their breakdown changed over time.
@@ -60,7 +60,7 @@ def _row(label: str, member: Member, shares: Mapping[str, float]) -> tuple[str, 
     return (label, *cells, format_share(shares[OTHER]))
 
 
-def _charts_over_time(members: Mapping[MemberKey, Member], timeline: Timeline) -> Markup:
+def _charts_over_time(members: Members, timeline: Timeline) -> Markup:
     charts = [
         area_chart(
             f"time-{role}-{number}",
@@ -72,7 +72,7 @@ def _charts_over_time(members: Mapping[MemberKey, Member], timeline: Timeline) -
         for (role, number), member in islice(members.items(), MAX_CHARTS)
     ]
     left_out = len(members) - len(charts)
-    return Markup('<div class="many">{}</div>').format(Markup("").join(charts)) + (
+    return markup('<div class="many">{}</div>', concat(charts)) + (
         note(f"{left_out} more processes are not charted. See the table above.") if left_out > 0 else Markup("")
     )
 

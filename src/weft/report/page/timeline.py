@@ -10,6 +10,7 @@ from markupsafe import Markup
 from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import GLYPHS, line_chart
 from weft.report.history import History, spread
+from weft.report.html_elements import concat, markup
 
 MAX_INTERVALS = 100
 INTERVAL_S = 0.5  # processes report their timings a few times per second
@@ -48,8 +49,8 @@ class Timeline:
     def mark_legend(self) -> Markup:
         """Render the legend of the event markers."""
         kinds = [kind for kind in GLYPHS if any(m.kind == kind for m in self.marks)]
-        items = Markup("").join(Markup('<li><b class="{}">{}</b> {}</li>').format(k, GLYPHS[k], k) for k in kinds)
-        return Markup('<ul class="legend">{}</ul>').format(items) if kinds else Markup("")
+        items = concat(markup('<li><b class="{}">{}</b> {}</li>', k, GLYPHS[k], k) for k in kinds)
+        return markup('<ul class="legend">{}</ul>', items) if kinds else Markup("")
 
 
 def summarize_lines(lines: list[Line]) -> list[Line]:

@@ -7,14 +7,13 @@ from collections.abc import Mapping, Sequence
 from markupsafe import Markup
 
 from weft.plan import LinkPlan
-from weft.report.formatting import format_bytes, format_members
-from weft.report.history import Member
+from weft.report.formatting import format_bytes, format_bytes_range, format_members
+from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
-from weft.report.run_state import MemberKey
 
 
-def traffic(members: Mapping[MemberKey, Member], links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
+def traffic(members: Members, links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
     """Render the measured traffic, and compare it with the planned ``links``."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
     if not any(member.bytes_sent for member in labelled.values()):
@@ -34,7 +33,7 @@ def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup
     rows = []
     for link in links:
         sent = [m.bytes_sent if len(links) == 1 else m.sent.get(link.group, 0) for m in members]
-        measured = _range([num_bytes / m.steps for num_bytes, m in zip(sent, members)])
+        measured = format_bytes_range([num_bytes / m.steps for num_bytes, m in zip(sent, members)])
         rows.append((link.members, link.transport, link.what, format_bytes(link.bytes_per_step), measured))
     columns = ["link", "transport", "payload", "planned", "measured"]
     return html_table(columns, rows, "Bytes per process per step, by link")
@@ -42,13 +41,7 @@ def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup
 
 def _members_table(labelled: Mapping[str, Member]) -> Markup:
     rows: list[tuple[object, ...]] = [
-        (label, format_bytes(m.bytes_sent), format_bytes(m.bytes_per_step), m.steps)
-        for label, m in labelled.items()
+        (label, format_bytes(m.bytes_sent), format_bytes(m.bytes_per_step), m.steps) for label, m in labelled.items()
     ]
     rows.append(("total", format_bytes(sum(m.bytes_sent for m in labelled.values())), "", ""))
     return html_table(["process", "total sent", "sent per step", "steps"], rows, "Bytes by process")
-
-
-def _range(bytes_per_step: Sequence[float]) -> str:
-    least, most = format_bytes(min(bytes_per_step)), format_bytes(max(bytes_per_step))
-    return least if least == most else f"{least} to {most}"
