@@ -11,16 +11,16 @@ import math
 import os
 import signal
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from weft.comm.endpoint import Buffer, Endpoint, Sending
-from weft.comm.link import Link, Op, WrappedLink
+from weft.comm.link import Link, T, WrappedLink
 from weft.errors import ConfigError, PeerLost
 
 if TYPE_CHECKING:
-    import torch
+    from torch import Tensor
 
 FaultKind = Literal[
     "kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip", "throttle", "slow", "slow_loading"
@@ -242,82 +242,27 @@ class FaultyLink(WrappedLink):
     """
 
     def __init__(self, link: Link, faults: Sequence[Fault], step: Callable[[], int], rank: int | None = None) -> None:
-        who = link.rank if rank is None else rank
         super().__init__(link)
         self._step = step
-        self._faults = [fault for fault in faults if fault.rank == who and fault.kind in STRIKES_LINK]
-        for fault in faults:
-            if fault.rank == who and fault.kind == "throttle":
-                link.pace(fault.bytes_per_s)
+        self._faults = _arm(faults, link.rank if rank is None else rank, link)
 
-    def _strike(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Trigger the faults that are due. Return False if the exchange should be skipped."""
-        due = [fault for fault in self._faults if fault.step is None or fault.step <= self._step()]
-        self._faults = [fault for fault in self._faults if fault.step is None or fault not in due]
+    def _intercept(self, name: str, call: Callable[..., T], *inputs: Tensor, output: Tensor | None = None) -> T | None:
+        if not self._faults or name == "receive":
+            return call(*inputs)
+        due = _pop_due(self._faults, self._step())
         for fault in due:
-            if fault.kind == "kill":
-                os.kill(os.getpid(), signal.SIGKILL)
-            elif fault.kind == "freeze":
-                os.kill(os.getpid(), signal.SIGSTOP)
-            elif fault.kind == "delay":
-                time.sleep(fault.seconds)
+            if fault.kind == "delay":
                 self.traffic.wait_s += fault.seconds  # counted as network time, because the other ranks wait too
             elif fault.kind == "drop":
                 self._link.close()
-                raise PeerLost(
-                    f"Rank {self.rank} was disconnected from its peers by the injected {fault}.", (self.rank,)
-                )
             elif fault.kind == "corrupt":
-                _flip_one_byte(tensors)
-            elif fault.kind == "raise_error":
-                raise RuntimeError(f"Raised by the injected {fault}.")
-        return all(fault.kind != "skip" for fault in due)
-
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
-        if self._strike(buffers):
-            self._link.all_reduce(buffers, op)
-
-    def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        if self._strike(buffers):
-            self._link.mix(buffers, takes, gives)
-
-    def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        given = tensor.detach().clone() if self._faults else tensor
-        return self._link.collect(given, takes, gives) if self._strike([given]) else dict.fromkeys(takes, given)
-
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        given = tensor.detach().clone() if self._faults else tensor
-        return self._link.all_gather(given) if self._strike([given]) else [given] * self.world
-
-    def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
-        given = mine.detach().clone() if self._faults else mine
-        if self._strike([given]):
-            self._link.all_gather_into(whole, given)
-
-    def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        given = given.detach().clone() if self._faults else given
-        if self._strike([given]):
-            self._link.reduce_scatter(mine, given)
-
-    def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        if self._strike(buffers):
-            self._link.broadcast(buffers, root)
-
-    def send(self, tensor: torch.Tensor) -> None:
-        given = tensor.detach().clone() if self._faults else tensor
-        if self._strike([given]):
-            self._link.send(given)
-
-    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
-        if self._strike(tensors):
-            self._link.post(rank, tag, tensors)
-
-    def receive(self) -> torch.Tensor:
-        return self._link.receive()
-
-    def barrier(self) -> None:
-        if self._strike(()):
-            self._link.barrier()
+                if name not in ("all_reduce", "broadcast", "mix", "post"):  # the caller still needs its inputs
+                    inputs = tuple(tensor.detach().clone() for tensor in inputs)
+                _flip_one_byte(inputs)
+            _trigger(fault, "Rank", self.rank)
+        if any(fault.kind == "skip" for fault in due):
+            return None
+        return call(*inputs)
 
 
 STRIKES_ENDPOINT = ("kill", "freeze", "delay", "drop", "raise_error", "throttle")
@@ -328,36 +273,49 @@ def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int])
 
     A fault triggers at the first frame sent in or after its step. The callback ``step`` returns the current step.
     """
-    own = [fault for fault in faults if fault.rank == endpoint.member]
-    for fault in own:
-        if fault.kind == "throttle":
-            endpoint.pace(fault.bytes_per_s)
-    left = [fault for fault in own if fault.kind in STRIKES_ENDPOINT and fault.kind != "throttle"]
+    pending = _arm(faults, endpoint.member, endpoint)
     send = endpoint.isend
 
     def isend(peer: int, seq: int, meta: bytes, payload: Sequence[Buffer] = ()) -> Sending:
-        for fault in [fault for fault in left if fault.step is None or fault.step <= step()]:
-            if fault.step is not None:
-                left.remove(fault)
-            if fault.kind == "kill":
-                os.kill(os.getpid(), signal.SIGKILL)
-            elif fault.kind == "freeze":
-                os.kill(os.getpid(), signal.SIGSTOP)
-            elif fault.kind == "delay":
-                time.sleep(fault.seconds)
-            elif fault.kind == "drop":
-                raise PeerLost(
-                    f"Process {endpoint.member} was disconnected from its peers by the injected {fault}.",
-                    (endpoint.member,),
-                )
-            elif fault.kind == "raise_error":
-                raise RuntimeError(f"Raised by the injected {fault}.")
+        for fault in _pop_due(pending, step()):
+            _trigger(fault, "Process", endpoint.member)
         return send(peer, seq, meta, payload)
 
     endpoint.isend = isend  # type: ignore[method-assign]
 
 
-def _flip_one_byte(tensors: Sequence[torch.Tensor]) -> None:
+def _arm(faults: Sequence[Fault], rank: int, connection: Link | Endpoint) -> list[Fault]:
+    """Apply the throttles of ``rank`` to ``connection``, and return its other communication faults."""
+    own = [fault for fault in faults if fault.rank == rank]
+    for fault in own:
+        if fault.kind == "throttle":
+            connection.pace(fault.bytes_per_s)
+    return [fault for fault in own if fault.kind in STRIKES_LINK]
+
+
+def _pop_due(pending: list[Fault], step: int) -> list[Fault]:
+    """Return the faults that are due at ``step``, and remove those that trigger only once from ``pending``."""
+    due = [fault for fault in pending if fault.step is None or fault.step <= step]
+    pending[:] = [fault for fault in pending if fault.step is None or fault not in due]
+    return due
+
+
+def _trigger(fault: Fault, noun: str, rank: int) -> None:
+    """Cause the effects of a fault that are the same for links and endpoints."""
+    match fault.kind:
+        case "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "freeze":
+            os.kill(os.getpid(), signal.SIGSTOP)
+        case "delay":
+            time.sleep(fault.seconds)
+        case "drop":
+            raise PeerLost(f"{noun} {rank} was disconnected from its peers by the injected {fault}.", (rank,))
+        case "raise_error":
+            raise RuntimeError(f"Raised by the injected {fault}.")
+
+
+def _flip_one_byte(tensors: Sequence[Tensor]) -> None:
     import torch
 
     for tensor in tensors:

@@ -11,7 +11,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -19,7 +20,9 @@ from weft.errors import CommError, DeadlineExceeded, Incompatible, Mismatch
 
 if TYPE_CHECKING:
     import torch
+    from torch import Tensor
 
+T = TypeVar("T")
 Op = Literal["sum", "max"]
 DEADLINE_S = 60.0
 PIECE_BYTES = 8 << 20  # temporary memory allowed for a large exchange that is split into chunks
@@ -74,7 +77,7 @@ class Posted(NamedTuple):
 
     sender: int  # the sender's rank
     tag: str
-    tensors: list[torch.Tensor]
+    tensors: list[Tensor]
 
 
 class GpuQueue(ABC):
@@ -85,11 +88,11 @@ class GpuQueue(ABC):
     """
 
     @abstractmethod
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         """Start an all-reduce after the work that is on the current stream. Do not use the buffers until ``join``."""
 
     @abstractmethod
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
         """Start an all-gather of equally long flat tensors, and return a list that holds them after ``join``."""
 
     @abstractmethod
@@ -119,7 +122,7 @@ class Link(ABC):
         """The error that broke this link, if the transport records it."""
         return None
 
-    def allocate(self, numel: int, dtype: torch.dtype) -> torch.Tensor:
+    def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return a zeroed flat buffer in the memory that this transport reduces fastest.
 
         All ranks must make the same allocations in the same order.
@@ -128,7 +131,7 @@ class Link(ABC):
 
         return torch.zeros(numel, dtype=dtype)
 
-    def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
+    def views(self, buffer: Tensor) -> list[Tensor]:
         """Return a view of each rank's copy of ``buffer``, for direct access through shared memory.
 
         ``buffer`` must come from ``allocate``. The views are in rank order, and the list is empty if the buffer is not
@@ -138,17 +141,17 @@ class Link(ABC):
         return []
 
     @abstractmethod
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         """Reduce each buffer over all ranks, in place. The buffers may have different shapes and dtypes."""
 
     @abstractmethod
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
         """Return every rank's tensor, in rank order.
 
         The tensors may differ only in the size of dim 0, which may be 0.
         """
 
-    def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
+    def mix(self, buffers: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
         """Replace each buffer with a weighted sum of the corresponding buffers of this rank and its neighbors.
 
         All ranks must call this together. Ranks that pass the same weights get bit-identical results.
@@ -167,7 +170,7 @@ class Link(ABC):
                 total.add_(every[rank], alpha=takes[rank])
             buffer.detach().copy_(total.view(buffer.shape))
 
-    def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
+    def collect(self, tensor: Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, Tensor]:
         """Return the tensors of selected ranks, keyed by rank. All ranks must call this together.
 
         Args:
@@ -179,10 +182,10 @@ class Link(ABC):
         return {rank: every[rank].view(tensor.shape) for rank in sorted(takes)}
 
     @abstractmethod
-    def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
+    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
         """Overwrite every rank's buffers with those of ``root``."""
 
-    def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
+    def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
         """Gather every rank's tensor into a preallocated output. Both tensors must be contiguous.
 
         Args:
@@ -195,7 +198,7 @@ class Link(ABC):
             ):  # the added dim makes all_gather check the lengths
                 row[part].copy_(piece[0])
 
-    def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
+    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
         """Sum a tensor over all ranks and give each rank one row of the sum. Both tensors must be contiguous.
 
         Args:
@@ -207,7 +210,7 @@ class Link(ABC):
             self.all_reduce([held])
             mine[part].copy_(held[self.rank])
 
-    def send(self, tensor: torch.Tensor) -> None:
+    def send(self, tensor: Tensor) -> None:
         """Send a flat uint8 tensor to the other rank of a two-rank link. Block until the tensor may be reused."""
         self._check_two()
         if self.all_gather(tensor)[1 - self.rank].numel():
@@ -215,14 +218,14 @@ class Link(ABC):
                 "Both ranks called send() at the same time. One rank must call receive() while the other sends.", (0, 1)
             )
 
-    def receive(self) -> torch.Tensor:
+    def receive(self) -> Tensor:
         """Receive a flat uint8 tensor of any length from the other rank of a two-rank link."""
         import torch
 
         self._check_two()
         return self.all_gather(torch.empty(0, dtype=torch.uint8))[1 - self.rank]
 
-    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
+    def post(self, rank: int, tag: str, tensors: Sequence[Tensor] = ()) -> None:
         """Send a message to one rank without waiting.
 
         Do not modify the tensors afterward. The receiver must ``fetch`` the message before the next collective.
@@ -232,7 +235,7 @@ class Link(ABC):
             "with post()."
         )
 
-    def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
+    def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         """Return the messages that other ranks sent with ``post``, in the order in which each rank sent them.
 
         Args:
@@ -248,7 +251,7 @@ class Link(ABC):
         if self.world != 2:
             raise CommError(f"send() and receive() require a link of two ranks, but this link has {self.world}.")
 
-    def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
+    def _pieces(self, mine: Tensor) -> Iterator[slice]:
         """Yield slices that split the flat tensor ``mine`` into chunks.
 
         The chunks are small enough that all-gathering one of them needs at most ``PIECE_BYTES`` of memory.
@@ -296,23 +299,74 @@ class Link(ABC):
 
 
 class WrappedLink(Link):
-    """The base class of link wrappers. Subclasses implement the collectives, and other methods are delegated."""
+    """The base class of link wrappers. Every call that transfers tensors, except ``fetch``, goes through one hook."""
 
     def __init__(self, link: Link) -> None:
-        self.rank, self.world, self.deadline_s = link.rank, link.world, link.deadline_s
-        self.traffic, self.transport, self.queue = link.traffic, link.transport, link.queue
+        self.rank = link.rank
+        self.world = link.world
+        self.deadline_s = link.deadline_s
+        self.traffic = link.traffic
+        self.transport = link.transport
+        self.queue = link.queue
         self._link = link
 
-    def allocate(self, numel: int, dtype: torch.dtype) -> torch.Tensor:
+    @abstractmethod
+    def _intercept(self, name: str, call: Callable[..., T], *inputs: Tensor, output: Tensor | None = None) -> T | None:
+        """Run an operation by returning ``call(*inputs)``, or skip it by returning None.
+
+        Args:
+            name: Name of the operation. A "receive" cannot be skipped.
+            call: Runs the operation on the wrapped link.
+            inputs: Tensors that this rank contributes.
+            output: Preallocated tensor for the result, if it is separate from the inputs.
+        """
+
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
+        self._intercept("all_reduce", lambda *inputs: self._link.all_reduce(inputs, op), *buffers)
+
+    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
+        self._intercept("broadcast", lambda *inputs: self._link.broadcast(inputs, root), *buffers)
+
+    def mix(self, buffers: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
+        self._intercept("mix", lambda *inputs: self._link.mix(inputs, takes, gives), *buffers)
+
+    def collect(self, tensor: Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, Tensor]:
+        collected = self._intercept("collect", lambda own: self._link.collect(own, takes, gives), tensor)
+        return collected or dict.fromkeys(takes, tensor.detach().clone())
+
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
+        gathered = self._intercept("all_gather", self._link.all_gather, tensor)
+        return gathered or [tensor.detach().clone()] * self.world
+
+    def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
+        self._intercept("all_gather", partial(self._link.all_gather_into, whole), mine, output=whole)
+
+    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
+        self._intercept("reduce_scatter", partial(self._link.reduce_scatter, mine), given, output=mine)
+
+    def barrier(self) -> None:
+        self._intercept("barrier", self._link.barrier)
+
+    def send(self, tensor: Tensor) -> None:
+        self._intercept("send", self._link.send, tensor)
+
+    def receive(self) -> Tensor:
+        message = self._intercept("receive", self._link.receive)
+        assert message is not None
+        return message
+
+    def post(self, rank: int, tag: str, tensors: Sequence[Tensor] = ()) -> None:
+        self._intercept("post", lambda *inputs: self._link.post(rank, tag, inputs), *tensors)
+
+    # Delegated without the hook
+
+    def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
         return self._link.allocate(numel, dtype)
 
-    def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
+    def views(self, buffer: Tensor) -> list[Tensor]:
         return self._link.views(buffer)
 
-    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
-        self._link.post(rank, tag, tensors)
-
-    def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
+    def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         return self._link.fetch(like, wait_s)
 
     @property
@@ -353,13 +407,13 @@ class SoloLink(Link):
         self.rank, self.world, self.deadline_s = 0, 1, DEADLINE_S
         self.traffic, self.transport = Traffic(), "none"
 
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         pass
 
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
         return [tensor.detach().clone()]
 
-    def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
+    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
         pass
 
     def all_reduce_bytes(self, nbytes: int) -> int:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from weft.comm.link import Link, Op, WrappedLink
+from weft.comm.link import Link, T, WrappedLink
 from weft.comm.trace_spans import Clock, Spans, clock, clock_offset
 
 if TYPE_CHECKING:
     import torch
+    from torch import Tensor
 
 ROUNDS = 8
 
@@ -43,55 +44,9 @@ class TracedLink(WrappedLink):
         self.traffic.on_wait = lambda begin, end: spans.add("wait", begin, end)
         self._spans = spans
 
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
+    def _intercept(self, name: str, call: Callable[..., T], *inputs: Tensor, output: Tensor | None = None) -> T | None:
         begin = clock()
-        self._link.all_reduce(buffers, op)
-        self._spans.add("all_reduce", begin, clock())
-
-    def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        begin = clock()
-        self._link.mix(buffers, takes, gives)
-        self._spans.add("mix", begin, clock())
-
-    def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        begin = clock()
-        came = self._link.collect(tensor, takes, gives)
-        self._spans.add("collect", begin, clock())
-        return came
-
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        begin = clock()
-        gathered = self._link.all_gather(tensor)
-        self._spans.add("all_gather", begin, clock())
-        return gathered
-
-    def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
-        begin = clock()
-        self._link.all_gather_into(whole, mine)
-        self._spans.add("all_gather", begin, clock())
-
-    def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        begin = clock()
-        self._link.reduce_scatter(mine, given)
-        self._spans.add("reduce_scatter", begin, clock())
-
-    def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        begin = clock()
-        self._link.broadcast(buffers, root)
-        self._spans.add("broadcast", begin, clock())
-
-    def send(self, tensor: torch.Tensor) -> None:
-        begin = clock()
-        self._link.send(tensor)
-        self._spans.add("send", begin, clock())
-
-    def receive(self) -> torch.Tensor:
-        begin = clock()
-        message = self._link.receive()
-        self._spans.add("receive", begin, clock())
-        return message
-
-    def barrier(self) -> None:
-        begin = clock()
-        self._link.barrier()
-        self._spans.add("barrier", begin, clock())
+        result = call(*inputs)
+        if name != "post":  # it only queues the message
+            self._spans.add(name, begin, clock())
+        return result

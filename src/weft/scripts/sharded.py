@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from weft.comm.link import Link, Op, WrappedLink, all_gather_object
+from weft.comm.link import Link, T, WrappedLink, all_gather_object
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
@@ -68,42 +68,16 @@ class LockstepLink(WrappedLink):
         super().__init__(lockstep.link)
         self.lockstep = lockstep
 
-    @contextlib.contextmanager
-    def _together(self) -> Iterator[bool]:
-        """Check that all workers are starting a collective. Yield True to run it, or False if the step is skipped."""
+    def _intercept(self, name: str, call: Callable[..., T], *inputs: Tensor, output: Tensor | None = None) -> T | None:
         self.lockstep.agree(Call.PARTS)
+        if self.lockstep.skipping:
+            if output is not None:
+                output.zero_()
+            return None
         try:
-            yield not self.lockstep.skipping
+            return call(*inputs)
         except Mismatch as error:
             raise different_parts(self.lockstep) from error
-
-    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
-        with self._together() as exchanges:
-            if exchanges:
-                self._link.all_reduce(buffers, op)
-
-    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
-        with self._together() as exchanges:
-            if exchanges:
-                self._link.broadcast(buffers, root)
-
-    def all_gather(self, tensor: Tensor) -> list[Tensor]:
-        with self._together() as exchanges:
-            return self._link.all_gather(tensor) if exchanges else [tensor] * self.world
-
-    def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
-        with self._together() as exchanges:
-            if exchanges:
-                self._link.all_gather_into(whole, mine)
-            else:
-                whole.zero_()
-
-    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
-        with self._together() as exchanges:
-            if exchanges:
-                self._link.reduce_scatter(mine, given)
-            else:
-                mine.zero_()
 
 
 class ShardedTraining(Synchronous):
