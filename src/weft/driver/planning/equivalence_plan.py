@@ -10,11 +10,10 @@ from weft.config import Config
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
+from weft.patterns.tolerances import base_tolerance
 
-TOLERANCES = {"float64": 1e-9, "float32": 1e-5}
-GPU_TOLERANCES = TOLERANCES | {"float32": 1e-4}  # cuDNN's Winograd and FFT convolutions lose more than summation
-F16 = 2.0**-8  # float16 has 11 bits of precision, and summation loses some
-BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
+TOLERANCES = {"float64": base_tolerance("cpu", "float64")}
+GPU_TOLERANCES = {"float32": base_tolerance("gpu", "float32")}
 GRADIENTS, PARAMETERS = "gradients", "parameters"  # the prefixes of the files that the workers record
 
 
@@ -60,10 +59,10 @@ class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
         single process rounds their sum g with an error of at most u |g|. The g_i are assumed to be aligned or
         independent, so sum |g_i| <= sqrt(n) |g|, and the relative difference is at most u (1 + sqrt(n)).
         """
+        tolerance = base_tolerance("cpu" if self.facts.device == "cpu" else "gpu", dtype)
         if dtype == "bfloat16":
-            return BF16 * (1 + math.sqrt(self.config.workers * self.loop.accumulate))
-        tolerances = TOLERANCES if self.facts.device == "cpu" else GPU_TOLERANCES
-        return tolerances.get(dtype, F16)
+            tolerance *= 1 + math.sqrt(self.config.workers * self.loop.accumulate)
+        return tolerance
 
 
 def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:

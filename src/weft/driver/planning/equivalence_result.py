@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from weft.driver.planning.equivalence_plan import F16
 from weft.patterns.facts import Facts
+from weft.patterns.tolerances import base_tolerance
 
 
 class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,7 +148,7 @@ def cause(found: Equivalence, facts: Facts) -> str:
         return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."
     running = [b.name for b in facts.running]
     rounding = ""
-    if found.tolerance >= F16:
+    if found.tolerance >= base_tolerance("cpu", "float16"):
         rounding = " To rule out 16-bit rounding, repeat the check with --dtype float32 and without autocast."
     if found.agrees_by_shares and running:
         piece = "micro-batch" if facts.pipeline else "local batch"

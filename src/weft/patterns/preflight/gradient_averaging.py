@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 from weft.data.partition import Indices
 from weft.patterns.preflight.batch_state import preserve_attributes
 from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
+from weft.patterns.tolerances import base_tolerance
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
@@ -26,8 +28,7 @@ from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples
 
 TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
-#: The relative rounding error allowed in a gradient, in float32 and in mixed precision.
-ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
+ROUNDING = base_tolerance("preflight", "float32")
 #: These modules stay in eval mode, because they are random or use batch statistics. The plan covers them separately.
 KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
@@ -90,14 +91,10 @@ def gradients_average(
     noise = difference_of_rerun()
     if noise > ROUNDING and random_state(model.parameters()) != before:
         return None
-    rounding = rounding_tolerance(difference_of_rerun, base_tolerance)
+    rounding = rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight"))
     if noise > rounding:  # nondeterministic kernels stay below this, but a generator of the task's own does not
         return None
     return error <= rounding * norm
-
-
-def base_tolerance(dtype: str) -> float:
-    return ROUNDING if dtype in ("float64", "float32") else ROUNDING_OF_16_BITS
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:

@@ -19,6 +19,7 @@ from torch.utils.data import default_collate
 from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, NotEquivalent, WeftError
+from weft.patterns.tolerances import TOLERANCES
 from weft.patterns.training.divergence_check import numeric_options
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.rng_state import generator_state, host_rng_state
@@ -29,8 +30,6 @@ from weft.scripts.random_numbers import seed_all
 from weft.scripts.script_state import is_generator, script_variables
 from weft.scripts.spec import TrialSettings
 
-#: The largest difference, relative to the gradient's norm, by the least precise dtype that the script computes in.
-TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 2**-7, torch.bfloat16: 2**-5}
 #: The cap on GradScaler's initial scale. The default overflows early, at a step that depends on the worker count.
 MAX_LOSS_SCALE = 256.0
 MAX_BACKWARDS = 1000  # ends the trial of a script that never steps
@@ -251,7 +250,9 @@ class Trial:
         relative = math.hypot(*gaps.values()) / (their_norm or own_norm or 1.0)
         tolerance = self.settings.tolerance
         if tolerance is None:
-            tolerance = max(TOLERANCES.get(dtype, 0.0) for dtype in self.replay.dtypes)
+            tolerance = max(
+                TOLERANCES["script"].get(str(dtype).removeprefix("torch."), 0.0) for dtype in self.replay.dtypes
+            )
         if relative <= tolerance:
             self._largest = max(self._largest, relative)
             return ""
