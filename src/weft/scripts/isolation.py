@@ -24,7 +24,8 @@ from typing import Any
 
 from weft.errors import Incompatible
 from weft.machine.linux import replace_link
-from weft.scripts.patching import CACHE_VARIABLES, Patches, entry_path, watch_files
+from weft.scripts.file_changes import CHANGES, changed_paths, entry_path, exempt_folders, is_within, watch_files
+from weft.scripts.patching import Patches
 
 MIRROR = ".mirror"
 #: Small files in the working directory and in output folders are copied up front, which also protects them from
@@ -32,20 +33,6 @@ MIRROR = ".mirror"
 SMALL_BYTES, MOST_COPIES = 1 << 20, 100
 MAX_LINKS = 40  # as in Linux
 WORD = re.compile(r"""[^\s"';|&<>=()]+""")  # what may be a path in a command line
-#: For each audit event that changes a directory entry, the positions of its paths and their directory descriptors.
-CHANGES = {
-    "os.remove": [(0, 1)],
-    "os.rmdir": [(0, 1)],
-    "os.mkdir": [(0, 2)],
-    "os.rename": [(0, 2), (1, 3)],
-    "os.symlink": [(1, 2)],
-    "os.link": [(1, 3)],
-    "shutil.rmtree": [(0, 1)],
-}
-
-
-def is_within(path: str, *folders: str) -> bool:
-    return f"{path}/".startswith(tuple(f"{folder.rstrip('/')}/" for folder in folders))
 
 
 class Mirror:
@@ -54,8 +41,7 @@ class Mirror:
     def __init__(self, outputs: str) -> None:
         self.trial = os.path.dirname(os.path.realpath(outputs))
         self.root, self._began = os.path.join(self.trial, MIRROR), time.time() - 1
-        caches = ("/dev", "/proc", "/sys", *map(os.environ.get, CACHE_VARIABLES))
-        self._shared = [os.path.realpath(each) for each in caches if each]
+        self._shared = exempt_folders()
         self._hidden = os.path.join(os.path.realpath(os.path.expanduser("~")), ".")  # such as ~/.cache and ~/.triton
         self._temporary, self._busy = os.path.realpath(tempfile.gettempdir()), threading.local()
         os.makedirs(self.trial, exist_ok=True)
@@ -104,10 +90,7 @@ class Mirror:
     def __call__(self, event: str, args: tuple[Any, ...]) -> None:
         if getattr(self._busy, "is_set", False):
             return
-        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR) and not isinstance(args[0], int):
-            if not os.path.isdir(args[0]):  # tempfile passes its folder first, and then the file
-                self._change(entry_path(args[0]), "truncate" if args[2] & os.O_TRUNC else "write")
-        elif event in ("sqlite3.connect", "os.truncate") and isinstance(args[0], str | os.PathLike):
+        if event in ("sqlite3.connect", "os.truncate") and isinstance(args[0], str | os.PathLike):
             if not str(args[0]).startswith((":memory:", "file:")):
                 self._change(entry_path(args[0]), "write")
         elif event == "os.scandir" and isinstance(args[0], str | os.PathLike | None):
@@ -118,8 +101,8 @@ class Mirror:
             self._prepare(WORD.findall(os.fsdecode(args[0])))
         elif event == "subprocess.Popen":
             self._prepare([*args[1], *WORD.findall(" ".join(map(os.fsdecode, args[1])))], args[2] or ".")
-        for path, dir_fd in CHANGES.get(event, ()):
-            self._change(entry_path(args[path], args[dir_fd]), event)
+        for path, how in changed_paths(event, args):
+            self._change(path, how)
 
     def _change(self, path: str, how: str) -> None:
         """Make ``path`` private before it is changed. ``how`` is "write", "truncate" or the name of an audit event."""

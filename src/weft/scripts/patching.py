@@ -5,27 +5,11 @@ from __future__ import annotations
 import functools
 import importlib.abc
 import importlib.util
-import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
-
-CACHE_VARIABLES = (
-    *("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME"),
-    *("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "MPLCONFIGDIR", "NUMBA_CACHE_DIR"),
-)
-#: Functions that open a file in native code: module, function, and the position and keyword of the path.
-NATIVE_WRITERS = (
-    ("torch", "save", 1, "f"),
-    ("torch", "jit.save", 1, "f"),
-    ("torch", "jit.ScriptModule.save", 1, "f"),
-    ("torch", "jit.RecursiveScriptModule.save", 1, "f"),
-    ("safetensors", "serialize_file", 1, "filename"),
-    ("pyarrow.parquet", "ParquetWriter.__init__", 1, "where"),
-    ("cv2", "imwrite", 0, "filename"),
-)
 
 
 class Patches:
@@ -105,25 +89,3 @@ def when_imported(name: str, call: Callable[[ModuleType], None]) -> None:
         call(module)
     else:
         _import_watch().waiting.setdefault(name, []).append(call)
-
-
-def watch_files(hook: Callable[[str, tuple[Any, ...]], None]) -> None:
-    """Install an audit hook that also receives an "open" event from each of the ``NATIVE_WRITERS``."""
-
-    def patch(function: str, position: int, keyword: str, module: ModuleType) -> None:
-        def announce(*args: Any, **kwargs: Any) -> None:
-            if isinstance(path := args[position] if len(args) > position else kwargs.get(keyword), str | os.PathLike):
-                hook("open", (path, "w", os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
-
-        if hasattr(module, function.partition(".")[0]):
-            Patches().before(module, function, announce)
-
-    for name, function, position, keyword in NATIVE_WRITERS:
-        when_imported(name, functools.partial(patch, function, position, keyword))
-    sys.addaudithook(hook)
-
-
-def entry_path(file: Any, dir_fd: int | None = None) -> str:
-    """Return the absolute path of a file in an audit event, without resolving symbolic links."""
-    folder = os.getcwd() if dir_fd is None or dir_fd < 0 else os.readlink(f"/proc/self/fd/{dir_fd}")
-    return os.path.join(folder, os.fsdecode(file))

@@ -1,7 +1,6 @@
 """Records a script's file changes, so that they can be undone after the equivalence check.
 
-Changes are detected if they go through ``open``, ``os``, ``shutil`` or ``patching.NATIVE_WRITERS``. Cache folders are
-exempt, so that pretrained models are downloaded only once.
+Cache folders are exempt, so that pretrained models are downloaded only once.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from weft.scripts.patching import CACHE_VARIABLES, entry_path
+from weft.scripts.file_changes import CHANGES, changed_paths, exempt_folders, is_within
 
 ENTRIES = "journal.jsonl"
 
@@ -25,25 +24,18 @@ class FileGuard:
 
     def __init__(self, journal: Path) -> None:
         self.journal = journal
-        folders = ("/dev", "/proc", "/sys", journal.parent, "~/.cache", *map(os.environ.get, CACHE_VARIABLES))
-        self._ignored = tuple(os.path.realpath(os.path.expanduser(each)) + "/" for each in folders if each)
+        self._ignored = exempt_folders(str(journal.parent), "~/.cache")
         self._seen = set[str]()
 
     def __call__(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR) and not isinstance(args[0], int):
-            self.protect(os.path.realpath(os.fsdecode(args[0])))
-        elif event in ("os.remove", "os.mkdir", "os.rmdir"):
-            self.protect(resolve(args[0], args[-1]))
-        elif event == "os.symlink":
-            self.protect(resolve(args[1], args[2]))
-        elif event == "os.rename":
-            source, target = resolve(args[0], args[2]), resolve(args[1], args[3])
-            self.protect(target)
-            if os.path.isdir(source) and not os.path.islink(source):
-                self._seen.clear()  # the paths within it now name other files
-                self._record("rename", source, target)
-            else:
-                self.protect(source)
+        paths = [resolve(*change) for change in changed_paths(event, args)]
+        if event == "os.rename" and os.path.isdir(paths[0]) and not os.path.islink(paths[0]):
+            self.protect(paths[1])
+            self._seen.clear()  # the paths within the folder now name other files
+            self._record("rename", *paths)
+        else:
+            for path in reversed(paths):
+                self.protect(path)
 
     def protect(self, path: str) -> None:
         if path in self._seen:
@@ -59,7 +51,7 @@ class FileGuard:
             self._record("copy", path, shutil.copy2(path, str(self.journal / secrets.token_hex(8))))
 
     def _is_ignored(self, path: str) -> bool:
-        return f"{path}/".startswith(self._ignored) or "__pycache__" in path
+        return is_within(path, *self._ignored) or "__pycache__" in path
 
     def _record(self, action: str, path: str, other: str = "") -> None:
         if not self._is_ignored(path):
@@ -67,10 +59,12 @@ class FileGuard:
                 entries.write(json.dumps([action, path, other]) + "\n")
 
 
-def resolve(file: Any, dir_fd: int) -> str:
-    """Return the absolute path of a directory entry, without following it if it is a symbolic link."""
-    path = Path(entry_path(file, dir_fd))
-    return os.path.normpath(path.parent.resolve() / path.name)
+def resolve(path: str, how: str) -> str:
+    """Return the real path that a change affects. A write follows a final symbolic link, and other changes do not."""
+    if how not in CHANGES:
+        return os.path.realpath(path)
+    entry = Path(path)
+    return os.path.normpath(entry.parent.resolve() / entry.name)
 
 
 def undo(journal: Path) -> None:
