@@ -15,6 +15,9 @@ SLOT_HEAD_BYTES = 24
 LATENCY_FRACTION = 0.05  # the target ratio of a bucket's latency to its transfer time
 MIN_BUCKET_BYTES = 1 << 20
 
+#: Returns the bytes that one rank sends in an all-reduce, given its size in bytes and the number of ranks.
+BytesFor = Callable[[int, int], int]
+
 AUTO = "auto"
 #: The all-reduce algorithms of message transports. Ties go to the first one.
 COLLECTIVES = ("direct", "tree", "ring", "halving")
@@ -35,6 +38,10 @@ class LinkSpeed(NamedTuple):
 
     latency_s: float
     bytes_per_s: float
+
+    def seconds(self, nbytes: float, messages: float) -> float:
+        """Return the time to send a total of ``nbytes`` in consecutive messages."""
+        return messages * self.latency_s + nbytes / self.bytes_per_s
 
 
 #: The assumed speed of an unmeasured link: two busy cores that communicate over loopback or within one process.
@@ -194,7 +201,7 @@ def all_gather_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[in
     return _after_slots(nbytes, nbytes_sent, world) if transport in ("gloo", "nccl") else nbytes_sent
 
 
-def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: Callable[[int, int], int]) -> int:
+def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: BytesFor) -> int:
     """Return the bytes that a rank sends in a reduce-scatter of ``nbytes``.
 
     Transports without a native reduce-scatter use an all-reduce, whose cost is ``all_reduce(nbytes, world)``.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from statistics import median
 
 import msgspec
@@ -24,9 +25,8 @@ from weft.report.measurement import Goal
 MBIT = (100, 1_000, 10_000, 100_000)
 WORKERS = (2, 4, 8, 16, 32, 64)
 BETWEEN_HOSTS = "gloo"  # the transport between hosts, unless workers can join and leave
-LATENCIES_PER_DOUBLING = (
-    3  # latencies per collective and per doubling of workers: the consistency check, reduce and broadcast
-)
+#: Latencies per collective and per doubling of workers: the consistency check, reduce and broadcast.
+LATENCIES_PER_DOUBLING = 3
 BYTES_PER_MBIT = 1e6 / 8
 
 
@@ -43,21 +43,21 @@ class Forecast:
         self.row, self.prepared = row, prepared
         self.pattern, self.facts, self.config = prepared.pattern, prepared.facts, prepared.config
         self.examples = examples
-        here = self.config.workers
-        comes_and_goes = any(group.frames for group in self.pattern.groups(self.facts, here))
+        workers = self.config.workers
+        uses_endpoints = any(group.frames for group in self.pattern.groups(self.facts, workers))
         #: The transport that this pattern would use between hosts.
-        self.transport = endpoint_transport(BETWEEN_HOSTS) if comes_and_goes else BETWEEN_HOSTS
+        self.transport = endpoint_transport(BETWEEN_HOSTS) if uses_endpoints else BETWEEN_HOSTS
         #: Seconds per example. ``compute_s``: computation, summed over all workers. ``exchanging_s``: a lower bound on
         #: communication over any link, for patterns that communicate in every layer or answer messages one by one.
-        self.compute_s = median(t.seconds * here * compute_fraction(t.time) / t.examples for t in row.trials)
-        beside = median(t.seconds * (1 - compute_fraction(t.time)) / t.examples for t in row.trials)
-        self.exchanging_s = beside if self.pattern.capabilities.splits_model or comes_and_goes else 0.0
+        self.compute_s = median(t.seconds * workers * compute_fraction(t.time) / t.examples for t in row.trials)
+        overhead_s = median(t.seconds * (1 - compute_fraction(t.time)) / t.examples for t in row.trials)
+        self.exchanging_s = overhead_s if self.pattern.capabilities.splits_model or uses_endpoints else 0.0
         sent = median(t.bytes_per_worker / t.steps for t in row.trials)
         #: Measured traffic divided by planned traffic. The plan cannot predict the size of sparse gradients.
         self.unplanned = (
             1.0
             if self.pattern.capabilities.splits_model
-            else max(1.0, sent / max(1.0, self.bytes_of_busiest(here, GIGABIT)))
+            else max(1.0, sent / max(1.0, self.bytes_of_busiest(workers, GIGABIT)))
         )
 
     def seconds(self, workers: int, mbit: float) -> float:
@@ -65,9 +65,11 @@ class Forecast:
         if not self.supports_workers(workers):
             return math.inf
         config = msgspec.structs.replace(self.config, workers=workers)
-        of_update = self.pattern.workload.examples_per_update(self.facts, config)
-        of_example = self.compute_s / workers + max(self.exchanging_s, self.exchange_s(workers, mbit) / of_update)
-        return self.examples * of_example
+        examples_per_update = self.pattern.workload.examples_per_update(self.facts, config)
+        example_s = self.compute_s / workers + max(
+            self.exchanging_s, self.exchange_s(workers, mbit) / examples_per_update
+        )
+        return self.examples * example_s
 
     def supports_workers(self, workers: int) -> bool:
         """Return True if the pattern can run on ``workers`` workers.
@@ -85,11 +87,11 @@ class Forecast:
     def exchange_s(self, workers: int, mbit: float) -> float:
         """Return the predicted seconds of communication per update."""
         speed = LinkSpeed(GIGABIT.latency_s, mbit * BYTES_PER_MBIT)
-        turns = (
+        latencies = (
             LATENCIES_PER_DOUBLING * math.log2(workers) * self.pattern.costs.exchanges_per_step(self.facts, self.config)
         )
         sent = self.unplanned * self.bytes_of_busiest(workers, speed)
-        return sent / speed.bytes_per_s + turns * speed.latency_s
+        return speed.seconds(sent, latencies)
 
     def bytes_of_busiest(self, workers: int, speed: LinkSpeed) -> float:
         """Return the planned bytes that the busiest process sends per update."""
@@ -97,7 +99,7 @@ class Forecast:
         links = self.pattern.costs.traffic(
             self.facts,
             config,
-            lambda nbytes, world: all_reduce_bytes(self.transport, nbytes, world, speed=speed),
+            partial(all_reduce_bytes, self.transport, speed=speed),
             self.transport,
         )
         servers = sum(role.count for role in self.pattern.roles(workers) if role.name != "worker")

@@ -8,12 +8,13 @@ import torch.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from weft.config import Config, PipelineChoice
+from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
 from weft.patterns.facts import Facts
 from weft.plan import LinkPlan, StepPlan
 
@@ -25,6 +26,8 @@ Trials = Literal["auto", "always", "never"]
 #: The values that each rank sends with its gradients, in order: weight, loss, stop flag, seconds, number of newly
 #: written buffers, parameter checksum.
 NUM_COLUMNS = 6
+LOOP_S = 0.2e-3  # overhead of the training loop per step
+EXCHANGE_S = 0.5e-3  # fixed CPU time per exchange, for packing, coordination and unpacking
 
 
 def tail_numel(world: int, num_params: int) -> int:
@@ -112,9 +115,7 @@ class CostModel(Aspect[P_co], ABC):
     """Predictions of traffic, memory and time, for the plan and for ``weft compare``."""
 
     @abstractmethod
-    def traffic(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
+    def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         """Predict the traffic of one training step.
 
         ``bytes_for(n, world)`` returns the bytes that one rank sends to all-reduce ``n`` bytes.
@@ -135,14 +136,51 @@ class CostModel(Aspect[P_co], ABC):
         """Return the fraction of an exchange that is sent during compute, and the seconds that are available for it."""
         return 0.0, 0.0
 
+    def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
+        """Return the number of workers that divide one optimizer step among them."""
+        return 1
+
     def step_time(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str, tried_s: float = 0.0
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
-        """Predict the duration of a step, or return None if the pattern makes no prediction.
+        """Predict the duration of a step, or return None if the preflight has not timed the task.
+
+        The default suits workers that each compute with the full model. It serves only to suggest fewer workers, so it
+        is deliberately optimistic. It assumes that there are no stragglers, compression takes no time, an unmeasured
+        network is as fast as loopback, and communication overlaps with compute.
 
         ``tried_s`` is the step time measured in a trial run, or 0 if there was no trial.
         """
-        return None
+        measured = facts.step_cost
+        if measured is None:
+            return None
+        pattern: Any = self.pattern  # importing Pattern would be a cycle
+        workers = config.workers
+        shards = self.optimizer_shards(facts, workers, transport)
+        exchange_s = EXCHANGE_S
+        if not pattern.capabilities.workers_run_optimizer:  # servers step for all workers, and handle each exchange too
+            shards = workers
+            exchange_s *= 2
+
+        # One worker's compute.
+        step_s = LOOP_S + pattern.workload.accumulation_steps * measured.fixed_s
+        step_s += measured.example_s * config.batch / workers
+        step_s += measured.optimizer_s / shards
+
+        if workers > 1:
+            # Exchanges take CPU time too, and the workers on a host share its cores evenly.
+            links = self.traffic(facts, config, bytes_for, transport)
+            nbytes = sum(link.bytes_per_step for link in links)
+            exchanges = self.exchanges_per_step(facts, config)
+            step_s += exchanges * exchange_s + nbytes / ADD_BYTES_PER_S
+            step_s *= max(1.0, (facts.per_host or workers) / facts.cores)
+
+            # Compute hides the network's transfer time, but not its latency.
+            if transport not in SAME_MEMORY:
+                speed = facts.speed or UNMEASURED
+                step_s = max(step_s, nbytes / speed.bytes_per_s)
+                step_s += exchanges * speed.latency_s
+        return StepPlan(seconds={"step": step_s}, link="", tried_s=tried_s)
 
 
 class Workload(Aspect[P_co]):
@@ -156,9 +194,14 @@ class Workload(Aspect[P_co]):
         return rank
 
     @property
+    def accumulation_steps(self) -> int:
+        """The ``accumulate`` option of the pattern, or of the one nested in it."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return getattr(inner, "accumulate", 1)
+
+    @property
     def accumulates(self) -> bool:
-        """Whether the pattern, or the one nested in it, has an ``accumulate`` option above 1."""
-        return int(getattr(getattr(self.pattern, "within", self.pattern), "accumulate", 1)) > 1
+        return self.accumulation_steps > 1
 
     def has_microbatches(self, facts: Facts) -> bool:
         """Return True if a worker calls the task's loss several times per step."""

@@ -23,7 +23,7 @@ MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balan
 def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:
     """Suggest using fewer workers if that is predicted to be clearly faster. Otherwise return "".
 
-    ``step`` is the pattern's own prediction of the step time, if it makes one.
+    ``step`` is the plan's prediction of the step time, if it shows one.
     """
     if config.workers == 1 or needs_its_workers(pattern, config):
         return ""

@@ -42,7 +42,10 @@ def make_plan(
         tried_s: The step time measured in a trial, or 0 if there was none.
     """
     transport = specs[0].transport
-    step = pattern.costs.step_time(facts, config, all_reduce_bytes_fn(specs), transport, tried_s)
+    bytes_for = all_reduce_bytes_fn(specs)
+    step = None
+    if pattern.capabilities.splits_model:  # other predictions are too optimistic to show, except as advice
+        step = pattern.costs.step_time(facts, config, bytes_for, transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
     choices |= describe_collectives(specs)
     if config.balance == "auto":
@@ -69,7 +72,7 @@ def make_plan(
         fitting=pattern.resolver.suggested_options(facts, config),
         metric_goals=facts.metric_goals,
         members=plan_members(config, facts, pattern, transport),
-        links=pattern.costs.traffic(facts, config, all_reduce_bytes_fn(specs), transport),
+        links=pattern.costs.traffic(facts, config, bytes_for, transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=saving.describe(total_steps, config.keep)

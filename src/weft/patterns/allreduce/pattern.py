@@ -6,13 +6,13 @@ all-reduce carries each rank's loss, weight and stop flag, so that all ranks agr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
-from weft.cost import all_gather_bytes, ring_all_reduce_bytes
+from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.patterns.aspects import (
@@ -248,7 +248,7 @@ class AllReduce(Pattern):
         self,
         facts: Facts,
         workers: int,
-        bytes_for: Callable[[int, int], int],
+        bytes_for: BytesFor,
         transport: str,
         steps: int = 0,
         buckets: Sequence[Sequence[str]] = (),
@@ -287,7 +287,7 @@ class AllReduce(Pattern):
             what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
-    def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
+    def shared_link(self, facts: Facts, workers: int, bytes_for: BytesFor, transport: str) -> LinkPlan:
         """Return the planned traffic per step when the workers share the optimizer step (``shared_step``).
 
         Each worker reads every worker's gradients for its own slice, and writes that slice of the parameters.
@@ -369,9 +369,7 @@ class AllReduce(Pattern):
 
 
 class AllReduceCosts(CostModel[AllReduce]):
-    def traffic(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
+    def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
@@ -387,9 +385,12 @@ class AllReduceCosts(CostModel[AllReduce]):
         early = 1 - 1 / len(self.pattern.buckets(facts, config))
         return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / self.pattern.accumulate
 
+    def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
+        return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers
+
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        parts = 1 if pattern.why_not_shared(facts, workers, transport) else workers
+        parts = self.optimizer_shards(facts, workers, transport)
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1

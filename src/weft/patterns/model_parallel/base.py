@@ -17,6 +17,7 @@ import msgspec
 
 from weft.codecs.spec import NONE, parse
 from weft.config import PipelineChoice
+from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
@@ -37,7 +38,7 @@ from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.step_time_model import step_plan
-from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, link_plans
+from weft.patterns.model_parallel.forecast.step_traffic import link_plans
 from weft.patterns.model_parallel.forecast.worker_groups import groups
 from weft.patterns.model_parallel.pipeline.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find

@@ -11,12 +11,12 @@ import math
 from collections.abc import Iterable
 from dataclasses import replace
 
-from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
+from weft.cost import GIGABIT, UNMEASURED, BytesFor, LinkSpeed
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, Layout
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
-from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, Traffic, sent_by_axis
+from weft.patterns.model_parallel.forecast.step_traffic import sent_by_axis
 from weft.patterns.model_parallel.pipeline.schedule_choice import predicted
 from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, describe_slowest_link, on_host, scaled
 from weft.plan import Alternative, StepPlan
@@ -56,14 +56,12 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     parts["optimizer"] = facts.optimizer_s * optimized_fraction(split) * slowdown
     if layout.world > 1:
         sent = sent_by_axis(split, bytes_for, transport)
-        parts["exchanging"] = sum(exchange_s(on, speed_on(facts, layout, axis)) for axis, on in sent.items())
+        parts["exchanging"] = sum(
+            speed_on(facts, layout, axis).seconds(on.nbytes, on.exchanges) for axis, on in sent.items()
+        )
         if layout.sharded > 1:
             parts["exchanging"] += sent[SHARDED].exchanges * SHARDING_S * slowdown
     return parts
-
-
-def exchange_s(traffic: Traffic, speed: LinkSpeed) -> float:
-    return traffic.exchanges * speed.latency_s + traffic.nbytes / speed.bytes_per_s
 
 
 def optimized_fraction(split: ModelSplit) -> float:

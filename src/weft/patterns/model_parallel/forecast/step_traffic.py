@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.cost import all_gather_bytes, background_transport, reduce_scatter_bytes, ring_all_reduce_bytes
+from weft.cost import BytesFor, all_gather_bytes, background_transport, reduce_scatter_bytes, ring_all_reduce_bytes
 from weft.patterns.aspects import tail_numel
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
@@ -16,9 +16,6 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit, traina
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.pipeline.schedule_choice import sent_bytes
 from weft.plan import LinkPlan
-
-#: Maps (n, world) to the bytes that each of ``world`` workers sends to all-reduce n bytes.
-BytesFor = Callable[[int, int], int]
 
 
 class Traffic(NamedTuple):
