@@ -264,13 +264,12 @@ def pack_message(tag: Tag, message: Message) -> torch.Tensor:
     head = msgspec.msgpack.encode((tag, kinds_of(message)))
     pieces = [torch.tensor([len(head)]).view(torch.uint8), torch.frombuffer(bytearray(head), dtype=torch.uint8)]
     pieces += [byte_view(t.detach().contiguous()) for t in message]
-    ends, at = [], 0
-    for piece in pieces:
-        ends.append(at + len(piece))
-        at = aligned(at + len(piece))
-    flat = torch.empty(at, dtype=torch.uint8)
-    for piece, end in zip(pieces, ends, strict=True):
-        flat[end - len(piece) : end] = piece
+    sizes = [aligned(len(piece)) for piece in pieces]
+    flat = torch.empty(sum(sizes), dtype=torch.uint8)
+    start = 0
+    for piece, size in zip(pieces, sizes, strict=True):
+        flat[start : start + len(piece)] = piece
+        start += size
     return flat
 
 

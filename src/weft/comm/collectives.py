@@ -18,14 +18,13 @@ from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, Span, Ste
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic
+from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.cost import AUTO, COLLECTIVES, LinkSpeed, choose, choose_broadcast
 from weft.errors import CommError, Mismatch
 
 if TYPE_CHECKING:
     import torch
-
-    Combine = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], object]  # (first, second, out)
+    from torch import Tensor
 
 MIXED_BYTES = 1 << 20  # bytes per frame in ``mix``
 BLOCK_BYTES = 512 << 10  # data is received and summed in blocks of this size, which stay in the cache
@@ -35,7 +34,7 @@ class Run(NamedTuple):
     """A contiguous section of a byte buffer whose elements share one dtype. It begins at byte offset ``start``."""
 
     start: int
-    tensor: torch.Tensor  # flat
+    tensor: Tensor  # flat
 
     @property
     def end(self) -> int:
@@ -81,7 +80,8 @@ class RingLink(Link):
         self.traffic = Traffic()
         self._endpoint = endpoint
         self._ids = ids
-        self._others = others
+        self._others = others  # process IDs
+        self._peers = [k for k in range(world) if k != rank]  # their ranks
         self._collective, self._speed = collective, speed
         self._seq = 0
         self._now: _Call | None = None
@@ -92,26 +92,23 @@ class RingLink(Link):
 
     # Collectives
 
-    def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
-        if op not in _COMBINE:
-            raise ValueError(f"Unknown op {op!r}. Use one of: {', '.join(_COMBINE)}.")
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
+        check_op(op)
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, self._staging.staged(buffers) as (stream, runs):
             algorithm = self.algorithm_for(len(stream))
             if algorithm == "direct":
-                self._all_reduce_direct(call, stream, runs, _COMBINE[op])
+                self._all_reduce_direct(call, stream, runs, op)
             else:
                 steps = SCHEDULES[algorithm](self.rank, self.world, len(stream))
-                self._follow(call, steps, stream, runs, _COMBINE[op])
+                self._follow(call, steps, stream, runs, op)
 
     def algorithm_for(self, nbytes: int) -> str:
         """Return the name of the algorithm used to all-reduce ``nbytes``."""
         return choose(nbytes, self.world, self._speed).algorithm if self._collective == AUTO else self._collective
 
-    def _follow(
-        self, call: _Call, steps: Iterable[Step], stream: memoryview, runs: Sequence[Run], combine: Combine
-    ) -> None:
+    def _follow(self, call: _Call, steps: Iterable[Step], stream: memoryview, runs: Sequence[Run], op: Op) -> None:
         for step in steps:
             sends = {} if step.to == NO_RANK else {step.to: [stream[slice(*step.gives)]]}
             if step.source == NO_RANK:
@@ -127,30 +124,29 @@ class RingLink(Link):
             theirs_first = step.source < self.rank  # so that two partners add in the same order
 
             def add(
-                index: int, parts: list[Span] = parts, scratch: torch.Tensor = scratch, first: bool = theirs_first
+                index: int, parts: list[Span] = parts, scratch: Tensor = scratch, first: bool = theirs_first
             ) -> None:
                 start, length = parts[index]
-                _combine_bytes(combine, runs, start, scratch[:length], first)
+                _combine_bytes(op, runs, start, scratch[:length], first)
 
             receives = {step.source: call.expect([block[:length] for _, length in parts])}
             self._step(call, sends, receives, None if step.overlaps else add)
             if step.overlaps and parts:  # data in flight must not change, so add only after it is sent
                 add(0)
 
-    def _all_reduce_direct(self, call: _Call, stream: memoryview, runs: Sequence[Run], combine: Combine) -> None:
+    def _all_reduce_direct(self, call: _Call, stream: memoryview, runs: Sequence[Run], op: Op) -> None:
         stride = math.ceil(len(stream) / ALIGN) * ALIGN
         scratch, view = self._scratch.bytes(self.world * stride)
         rows = {k: slice(k * stride, k * stride + len(stream)) for k in range(self.world)}
         view[rows[self.rank]] = stream
-        others = [k for k in range(self.world) if k != self.rank]
-        self._step(call, {k: [stream] for k in others}, {k: call.expect([view[rows[k]]]) for k in others})
+        self._step(call, {k: [stream] for k in self._peers}, {k: call.expect([view[rows[k]]]) for k in self._peers})
         first = scratch[rows[0]]
         total = [Run(run.start, first[run.start : run.end].view(run.tensor.dtype)) for run in runs]
         for k in range(1, self.world):
-            _combine_bytes(combine, total, 0, scratch[rows[k]])
+            _combine_bytes(op, total, 0, scratch[rows[k]])
         stream[:] = view[rows[0]]
 
-    def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
+    def mix(self, buffers: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
         """Replace each buffer with a weighted sum of the neighbors' buffers. See ``Link.mix``.
 
         The buffers are exchanged with the neighbors only, instead of being all-gathered.
@@ -172,7 +168,7 @@ class RingLink(Link):
             if mixed is not buffer:
                 buffer.detach().copy_(mixed)
 
-    def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
+    def collect(self, tensor: Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, Tensor]:
         """Return the tensors of the ranks in ``takes``. They are exchanged with the neighbors only."""
         import torch
 
@@ -185,17 +181,16 @@ class RingLink(Link):
             self._step(call, {k: [as_bytes(mine)] for k in gives}, receives)
         return {k: t.to(tensor.device) for k, t in came.items()}
 
-    def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
         """Gather every rank's tensor by sending this rank's tensor directly to all the others."""
         mine = tensor.detach().cpu().contiguous()
         gathered = {self._ids[self.rank]: tensor.detach().clone()}
-        others = [k for k in range(self.world) if k != self.rank]
         with self._call("all_gather", [tensor], ragged=True) as call:
             place = call.expect_any_length(tensor.dtype, gathered)
-            self._step(call, {k: [as_bytes(mine)] for k in others}, dict.fromkeys(others, place))
+            self._step(call, {k: [as_bytes(mine)] for k in self._peers}, dict.fromkeys(self._peers, place))
         return [gathered[k].to(tensor.device) for k in self._ids]
 
-    def send(self, tensor: torch.Tensor) -> None:
+    def send(self, tensor: Tensor) -> None:
         """Send ``tensor`` to the other rank without waiting for an acknowledgment.
 
         On a slow link, an acknowledgment would be delayed by the peer's own messages.
@@ -205,61 +200,57 @@ class RingLink(Link):
             self._endpoint.look(self._others, call)
             self._step(call, {1 - self.rank: [as_bytes(tensor)]}, {})
 
-    def receive(self) -> torch.Tensor:
+    def receive(self) -> Tensor:
         import torch
 
         self._check_two()
-        came: dict[int, torch.Tensor] = {}
+        came: dict[int, Tensor] = {}
         nothing = torch.empty(0, dtype=torch.uint8)
         with self._call(f"message of rank {1 - self.rank}", [nothing], ragged=True) as call:
             self._step(call, {}, {1 - self.rank: call.expect_any_length(torch.uint8, came)})
         (message,) = came.values()
         return message
 
-    def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
+    def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
         if mine.device.type != "cpu" or self.world == 1:
             super().all_gather_into(whole, mine)
             return
-        others = [k for k in range(self.world) if k != self.rank]
         with self._call("all_gather_into", [mine]) as call:
             whole[self.rank].copy_(mine)
-            receives = {k: call.expect([as_bytes(whole[k])]) for k in others}
-            self._step(call, {k: [as_bytes(mine.detach())] for k in others}, receives)
+            receives = {k: call.expect([as_bytes(whole[k])]) for k in self._peers}
+            self._step(call, {k: [as_bytes(mine.detach())] for k in self._peers}, receives)
 
-    def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
+    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
         """Reduce-scatter by sending each row of ``given`` directly to the rank that sums that row."""
         if mine.device.type != "cpu" or self.world == 1:
             super().reduce_scatter(mine, given)
             return
-        others = [k for k in range(self.world) if k != self.rank]
         with self._call("reduce_scatter", [given]) as call:
             for part in self._pieces(mine):
                 total, rows = mine.detach()[part], given.detach()[:, part]
                 stride = math.ceil(total.nbytes / ALIGN) * ALIGN
                 scratch, view = self._scratch.bytes(self.world * stride)
-                places = {k: slice(k * stride, k * stride + total.nbytes) for k in others}
-                sends = {k: [as_bytes(rows[k])] for k in others}
-                self._step(call, sends, {k: call.expect([view[places[k]]]) for k in others})
+                places = {k: slice(k * stride, k * stride + total.nbytes) for k in self._peers}
+                sends = {k: [as_bytes(rows[k])] for k in self._peers}
+                self._step(call, sends, {k: call.expect([view[places[k]]]) for k in self._peers})
                 came = [rows[k] if k == self.rank else scratch[places[k]].view(total.dtype) for k in range(self.world)]
-                _add(came[0], came[1], total)
+                reduce_into("sum", came[0], came[1], total)
                 for each in came[2:]:
-                    _add(total, each, total)
+                    reduce_into("sum", total, each, total)
 
-    def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
+    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
         """Broadcast ``buffers`` from ``root``, either directly or along a binomial tree.
 
         Ranks that have no data for each other exchange empty frames, so that mismatched calls are detected.
         """
-        if not 0 <= root < self.world:
-            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
+        self._check_root(root)
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
-            parent, children = root, [k for k in range(self.world) if k != root] if self.rank == root else []
+            parent, children = root, self._peers if self.rank == root else []
             if self._broadcast_by(len(stream)) == "tree":
                 parent, children = broadcast_tree(self.rank, self.world, root)
-            others = [k for k in range(self.world) if k != self.rank]
             begin = time.monotonic()
-            receives = {k: self._receive(k, call.expect([stream] if k == parent else [])) for k in others}
-            sending = self._send(call, {k: [] for k in others if k not in children})
+            receives = {k: self._receive(k, call.expect([stream] if k == parent else [])) for k in self._peers}
+            sending = self._send(call, {k: [] for k in self._peers if k not in children})
             if self.rank != root:
                 self._wait(call, [receives.pop(parent)], [], begin)
             for child in children:  # sequentially, starting with the largest subtree
@@ -294,7 +285,7 @@ class RingLink(Link):
     # Helpers
 
     @contextmanager
-    def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[_Call]:
+    def _call(self, op: str, tensors: Sequence[Tensor], ragged: bool = False) -> Iterator[_Call]:
         """Track one collective call. If the call fails, close the link and notify the other ranks."""
         if self._error is not None:
             raise self._error
@@ -372,7 +363,7 @@ class _Call:
 
         return place
 
-    def expect_any_length(self, dtype: torch.dtype, into: dict[int, torch.Tensor]) -> Place:
+    def expect_any_length(self, dtype: torch.dtype, into: dict[int, Tensor]) -> Place:
         """Return a callback that receives a tensor of any length and stores it in ``into``, keyed by sender."""
         import torch
 
@@ -418,9 +409,9 @@ def _said(rank: int, meta: Meta, seq: int) -> str:
     return f"rank {rank} called {meta} at {meta.tag} (call number {seq})"
 
 
-def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+def _frames(buffers: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Split ``buffers`` into lists of flat views that hold about MIXED_BYTES each."""
-    frame: list[torch.Tensor] = []
+    frame: list[Tensor] = []
     room = MIXED_BYTES
     for buffer in buffers:
         flat, start = buffer.detach().view(-1), 0
@@ -436,7 +427,7 @@ def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         yield frame
 
 
-def _add_up(total: torch.Tensor, values: Mapping[int, torch.Tensor], weights: Mapping[int, float]) -> None:
+def _add_up(total: Tensor, values: Mapping[int, Tensor], weights: Mapping[int, float]) -> None:
     """Write the weighted sum of ``values`` to ``total``, adding in rank order. ``total`` may be one of the values."""
     import torch
 
@@ -451,9 +442,9 @@ class _ReusableBuffer:
     """A reusable, uninitialized buffer that grows to the largest size requested."""
 
     def __init__(self) -> None:
-        self._tensor: torch.Tensor | None = None
+        self._tensor: Tensor | None = None
 
-    def bytes(self, num_bytes: int) -> tuple[torch.Tensor, memoryview]:
+    def bytes(self, num_bytes: int) -> tuple[Tensor, memoryview]:
         import torch
 
         if self._tensor is None or self._tensor.numel() < num_bytes:
@@ -462,7 +453,7 @@ class _ReusableBuffer:
         return part, as_bytes(part)
 
     @contextmanager
-    def staged(self, buffers: Sequence[torch.Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
+    def staged(self, buffers: Sequence[Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
         """Pack ``buffers`` into one byte buffer for the duration of the block, and copy the data back on exit.
 
         Yields a view of the bytes, and one ``Run`` for each dtype. A single contiguous CPU tensor is used without
@@ -476,7 +467,7 @@ class _ReusableBuffer:
         tensors.sort(key=lambda t: (-t.element_size(), str(t.dtype)))  # widest dtype first, to keep all aligned
         staging, view = self.bytes(sum(t.nbytes for t in tensors))
         runs: list[Run] = []
-        parts: list[torch.Tensor] = []
+        parts: list[Tensor] = []
         start = 0
         for dtype, group in groupby(tensors, key=lambda t: t.dtype):
             run_start = start
@@ -490,12 +481,12 @@ class _ReusableBuffer:
             tensor.copy_(part)
 
 
-def as_bytes(tensor: torch.Tensor) -> memoryview:
+def as_bytes(tensor: Tensor) -> memoryview:
     """Return a byte view of a contiguous CPU tensor of any dtype."""
     return byte_view(tensor).numpy().data
 
 
-def byte_view(tensor: torch.Tensor) -> torch.Tensor:
+def byte_view(tensor: Tensor) -> Tensor:
     """Return the memory of a contiguous tensor as a flat uint8 tensor."""
     import torch
 
@@ -505,24 +496,14 @@ def byte_view(tensor: torch.Tensor) -> torch.Tensor:
     return flat.view(torch.uint8)
 
 
-def _add(first: torch.Tensor, second: torch.Tensor, into: torch.Tensor) -> None:
+def reduce_into(op: Op, first: Tensor, second: Tensor, out: Tensor) -> None:
     import torch
 
-    torch.add(first, second, out=into)
+    reduce = torch.add if op == "sum" else torch.maximum
+    reduce(first, second, out=out)
 
 
-def _max(first: torch.Tensor, second: torch.Tensor, into: torch.Tensor) -> None:
-    import torch
-
-    torch.maximum(first, second, out=into)
-
-
-_COMBINE: dict[Op, Combine] = {"sum": _add, "max": _max}
-
-
-def _combine_bytes(
-    combine: Combine, runs: Sequence[Run], start: int, block: torch.Tensor, theirs_first: bool = False
-) -> None:
+def _combine_bytes(op: Op, runs: Sequence[Run], start: int, block: Tensor, theirs_first: bool = False) -> None:
     """Reduce the received bytes ``block`` into the local tensors ``runs``, in place.
 
     ``start`` is the byte offset in the packed buffer to which ``block`` corresponds.
@@ -533,4 +514,5 @@ def _combine_bytes(
             size = run.tensor.element_size()
             mine = run.tensor[(lo - run.start) // size : (hi - run.start) // size]
             theirs = block[lo - start : hi - start].view(mine.dtype)
-            combine(*((theirs, mine) if theirs_first else (mine, theirs)), mine)
+            operands = (theirs, mine) if theirs_first else (mine, theirs)
+            reduce_into(op, *operands, out=mine)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 FaultKind = Literal[
     "kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip", "throttle", "slow", "slow_loading"
 ]
-STRIKES_LINK = ("kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip")
+COMMUNICATION_FAULTS = ("kill", "freeze", "delay", "drop", "corrupt", "raise_error", "skip")
 
 
 @dataclass(frozen=True)
@@ -265,9 +265,6 @@ class FaultyLink(WrappedLink):
         return call(*inputs)
 
 
-STRIKES_ENDPOINT = ("kill", "freeze", "delay", "drop", "raise_error", "throttle")
-
-
 def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int]) -> None:
     """Patch ``endpoint`` to inject the faults that target its process.
 
@@ -290,7 +287,7 @@ def _arm(faults: Sequence[Fault], rank: int, connection: Link | Endpoint) -> lis
     for fault in own:
         if fault.kind == "throttle":
             connection.pace(fault.bytes_per_s)
-    return [fault for fault in own if fault.kind in STRIKES_LINK]
+    return [fault for fault in own if fault.kind in COMMUNICATION_FAULTS]
 
 
 def _pop_due(pending: list[Fault], step: int) -> list[Fault]:

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
-from weft.comm.link import DEADLINE_S, Link, Op, SoloLink, Traffic
+from weft.comm.link import DEADLINE_S, Link, Op, SoloLink, Traffic, check_op
 from weft.cost import AUTO, HIERARCHICAL, LinkSpeed
 from weft.errors import CommError, DeadlineExceeded, Incompatible
 from weft.machine.linux import descriptor_path, memory_file
@@ -71,8 +71,7 @@ class HierarchicalLink(Link):
         return self._inner.allocate(numel, dtype)
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
-        if op not in ("sum", "max"):
-            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
+        check_op(op)
         with self._call(f"all_reduce {op}"):
             self._inner.all_reduce(buffers, op)
             if leaders := self._leaders():
@@ -80,8 +79,7 @@ class HierarchicalLink(Link):
             self._broadcast_in_host(buffers)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        if not 0 <= root < self.world:
-            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
+        self._check_root(root)
         home = next(k for k, ranks in enumerate(self.hosts) if root in ranks)
         with self._call(f"broadcast from {root}"):
             if self._host == home:

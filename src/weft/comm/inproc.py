@@ -5,17 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from weft.comm.endpoint import MAX_QUEUED, Endpoint, Lost, Sending, error_in
 from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
 from weft.errors import CommError, DeadlineExceeded, PeerLost
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class Baton(Protocol):

@@ -45,6 +45,11 @@ def timeout_error(
     )
 
 
+def check_op(op: str) -> None:
+    if op not in ("sum", "max"):
+        raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
+
+
 @dataclass
 class Traffic:
     """Cumulative communication statistics of this process."""
@@ -56,6 +61,11 @@ class Traffic:
     on_wait: Callable[[float, float], None] | None = None  # called with the start and end of each wait
     #: Called with (number, description) when a call begins, and with (number, None) when it succeeds.
     on_call: Callable[[int, object | None], None] | None = None
+
+    def sent(self, nbytes: int) -> None:
+        """Record one message."""
+        self.bytes_sent += nbytes
+        self.messages += 1
 
     def waited(self, begin: float, end: float) -> None:
         """Record a wait for other ranks. The times come from ``time.monotonic`` or ``time.perf_counter``."""
@@ -246,6 +256,10 @@ class Link(ABC):
             f"The {self.transport!r} transport supports only collectives, so it cannot receive point-to-point "
             "messages with fetch()."
         )
+
+    def _check_root(self, root: int) -> None:
+        if not 0 <= root < self.world:
+            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
 
     def _check_two(self) -> None:
         if self.world != 2:

@@ -68,8 +68,7 @@ class GroupLink(RingLink):
         payload = [as_bytes(tensor.cpu()) for tensor in tensors]
         with self._exchanging():
             self._endpoint.isend(self._ids[rank], self._posted_seq, Meta("post", tag=tag).encode(), payload)
-        self.traffic.messages += 1
-        self.traffic.bytes_sent += sum(map(len, payload))
+        self.traffic.sent(sum(map(len, payload)))
 
     def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         with self._exchanging():

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Sequence
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic
+from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.shm.arrays import flat_of, name_of, write_back
 from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, Plan, make_cached_calls, make_plan
 from weft.comm.shm.region import (
@@ -29,6 +29,16 @@ T = TypeVar("T")
 
 FAST_POLLS = 12  # polls of a counter before reading the clock; about half a microsecond in total
 MAX_PLANS = 256
+
+
+def _cached(cache: dict[Hashable, T], key: Hashable, make: Callable[[], T]) -> T:
+    """Return the entry for ``key``, and make it if it is missing. A full cache is emptied first."""
+    entry = cache.get(key)
+    if entry is None:
+        if len(cache) >= MAX_PLANS:
+            cache.clear()
+        entry = cache[key] = make()
+    return entry
 
 
 class ShmLink(Link):
@@ -93,15 +103,13 @@ class ShmLink(Link):
             if kept[1].is_set_to(buffers[0]) and kept[2] == op and self._error is None:
                 self._all_reduce_cached(kept)
                 return
-        if op not in ("sum", "max"):
-            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
+        check_op(op)
         self.traffic.bytes_sent += self.all_reduce_bytes(self._exchange("all_reduce", op, buffers))
         if len(buffers) == 1 and self.world > 1 and not self.purpose:
             self._keep(buffers[0], op)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        if not 0 <= root < self.world:
-            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
+        self._check_root(root)
         nbytes = self._exchange("broadcast", root, buffers)
         if self.rank == root:
             self.traffic.bytes_sent += (self.world - 1) * nbytes
@@ -115,9 +123,7 @@ class ShmLink(Link):
         if self.world == 1:
             return [tensor.detach().clone()]
         length, *rest = tensor.shape or (1,)
-        text = f"all_gather of {name_of(tensor.dtype)}[{', '.join(map(str, ['any', *rest])) if tensor.dim() else ''}]"
-        text = f"{self.purpose}: {text}" if self.purpose else text
-        plan = self._planned((self._ranks.calls & 1, text), lambda: Plan(text))
+        plan = self._plan_of("all_gather", tensor, ", ".join(map(str, ["any", *rest])) if tensor.dim() else "")
         gathered = self._run(plan, self._transfers.gather, flat_of(tensor), tensor.dtype, length, math.prod(rest))
         self.traffic.bytes_sent += (self.world - 1) * tensor.nbytes
         return [torch.as_tensor(each).view((n, *rest) if tensor.dim() else ()) for n, each in gathered]
@@ -126,20 +132,20 @@ class ShmLink(Link):
         if self.world == 1:
             whole[0].copy_(mine)
             return
-        self._run(self._plan_of("all_gather_into", mine), self._transfers.gather_into, whole, mine)
+        self._run(self._plan_of("all_gather_into", mine, mine.numel()), self._transfers.gather_into, whole, mine)
         self.traffic.bytes_sent += (self.world - 1) * mine.nbytes
 
     def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
         if self.world == 1:
             mine.copy_(given[0])
             return
-        self._run(self._plan_of("reduce_scatter", mine), self._transfers.reduce_scatter, mine, given)
+        self._run(self._plan_of("reduce_scatter", mine, mine.numel()), self._transfers.reduce_scatter, mine, given)
         self.traffic.bytes_sent += (self.world - 1) * mine.nbytes
 
-    def _plan_of(self, name: str, mine: torch.Tensor) -> Plan:
-        text = f"{name} of {name_of(mine.dtype)}[{mine.numel()}]"
+    def _plan_of(self, name: str, mine: torch.Tensor, shape: int | str) -> Plan:
+        text = f"{name} of {name_of(mine.dtype)}[{shape}]"
         text = f"{self.purpose}: {text}" if self.purpose else text
-        return self._planned((self._ranks.calls & 1, text), lambda: Plan(text))
+        return _cached(self._plans, (self._ranks.calls & 1, text), lambda: Plan(text))
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         """Return the number of bytes that this rank reads from and writes to other ranks' memory in an all-reduce.
@@ -174,7 +180,7 @@ class ShmLink(Link):
         places = [(self._place(buffer), buffer.shape, buffer.dtype) for buffer in buffers]
         key = (self.purpose, parity, name, argument, *places)
         make = functools.partial(make_plan, self.region, self.rank, name, argument, places, parity, self.purpose)
-        plan = self._planned(key, make)
+        plan = _cached(self._plans, key, make)
         arrays = [flat_of(buffer) if home is None else home for buffer, home in zip(buffers, plan.homes, strict=True)]
         self._run(plan, self._transfers.reduce_or_broadcast, arrays)
         for i in plan.scattered:
@@ -186,10 +192,7 @@ class ShmLink(Link):
         place = (self._place(buffer), buffer.shape, buffer.dtype)
         if place[0] < 0 or not buffer.numel():
             return
-        if (calls := self._again.get((op, place))) is None:
-            if len(self._again) >= MAX_PLANS:
-                self._again.clear()
-            calls = self._again[op, place] = make_cached_calls(self.region, self.rank, op, place)
+        calls = _cached(self._again, (op, place), lambda: make_cached_calls(self.region, self.rank, op, place))
         if len(self._kept) >= MAX_PLANS:
             self._kept.clear()
         sent = self.all_reduce_bytes(buffer.nbytes)
@@ -261,14 +264,6 @@ class ShmLink(Link):
         offset = buffer.data_ptr() - self._heap_start
         return offset if 0 <= offset < self._heap_used else OUTSIDE
 
-    def _planned(self, key: Hashable, make: Callable[[], Plan]) -> Plan:
-        plan = self._plans.get(key)
-        if plan is None:
-            if len(self._plans) >= MAX_PLANS:
-                self._plans.clear()
-            plan = self._plans[key] = make()
-        return plan
-
     def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
         """Run ``body(plan, *args)`` as one collective call and record its duration.
 
@@ -283,15 +278,13 @@ class ShmLink(Link):
         waited = traffic.wait_s
         self._ranks.now = plan
         self._ranks.wait_until(started, self.deadline_s)
-        if traffic.on_call is not None:
-            traffic.on_call(self._ranks.calls + 1, plan.text)
+        traffic.call(self._ranks.calls + 1, plan.text)
         try:
             result = body(plan, *args)
         except BaseException as error:
             self._error = self._ranks.publish_error(error)
             raise
         self._ranks.calls += 1
-        if traffic.on_call is not None:
-            traffic.on_call(self._ranks.calls, None)
+        traffic.call(self._ranks.calls, None)
         traffic.busy_s += perf_counter() - started - (traffic.wait_s - waited)
         return result

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.call_site import call_site
-from weft.comm.collectives import byte_view
+from weft.comm.collectives import byte_view, reduce_into
 from weft.comm.framing import Meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic
+from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, flattened, torch_reduces
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes
@@ -83,8 +83,7 @@ class TorchDistLink(Link):
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         import torch
 
-        if op not in ("sum", "max"):
-            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
+        check_op(op)
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, flattened(buffers) as flats:
@@ -100,11 +99,12 @@ class TorchDistLink(Link):
             works = []
             for flat in flats:
                 if torch_reduces(flat):
-                    self._count(self._ring_bytes(flat.nbytes))
+                    # Gloo and NCCL use a ring, but torch does not count bytes.
+                    self.traffic.sent(ring_all_reduce_bytes(flat.nbytes, self.world))
                     works.append(self._groups.all_reduce(flat, op))
             for flat in flats:
                 if not torch_reduces(flat):
-                    parts = self._gather_bytes(flat.view(torch.uint8), flat.nbytes)
+                    parts = self._gather_bytes(flat.view(torch.uint8))
                     flat.copy_(_combined([part.view(flat.dtype) for part in parts], op))
             self._wait(works)
 
@@ -121,23 +121,21 @@ class TorchDistLink(Link):
             if max(lengths) <= INLINE_BYTES:
                 padded = [slot.data for slot in slots]
             elif len(set(lengths)) == 1:
-                padded = self._gather_bytes(mine, lengths[0])
+                padded = self._gather_bytes(mine)
             else:
                 padded = self._gather_uneven(mine, lengths)
-        parts = [data[: slot.num_rows * row_bytes].clone() for slot, data in zip(slots, padded, strict=True)]
+        parts = [data[:length].clone() for length, data in zip(lengths, padded, strict=True)]
         shapes = [(slot.num_rows, *row_shape) if tensor.dim() else () for slot in slots]
         return [
             part.view(tensor.dtype).view(shape).to(tensor.device) for part, shape in zip(parts, shapes, strict=True)
         ]
 
-    def _gather_bytes(self, mine: torch.Tensor, num_bytes: int) -> list[torch.Tensor]:
-        """All-gather ``num_bytes`` bytes from every rank."""
-        import torch
-
-        gathered = mine.new_empty(self.world * num_bytes)
-        self._count((self.world - 1) * num_bytes)
-        self._wait([self._groups.all_gather(gathered, mine)])
-        return list(torch.split(gathered, num_bytes))
+    def _gather_bytes(self, mine: torch.Tensor) -> list[torch.Tensor]:
+        """All-gather a flat uint8 tensor that has the same length on every rank."""
+        gathered = mine.new_empty(self.world, len(mine))
+        self.traffic.sent((self.world - 1) * len(mine))
+        self._wait([self._groups.all_gather(gathered.view(-1), mine)])
+        return list(gathered)
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:
         """All-gather ``lengths[r]`` bytes from each rank r, using one broadcast per rank.
@@ -150,15 +148,14 @@ class TorchDistLink(Link):
             parts.append(part)
             if length:
                 works.append(self._groups.broadcast(part, root))
-        self._count((self.world - 1) * mine.numel())
+        self.traffic.sent((self.world - 1) * mine.numel())
         self._wait(works)
         return parts
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         import torch
 
-        if not 0 <= root < self.world:
-            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
+        self._check_root(root)
         if self.world == 1:
             return
         with self._call(f"broadcast from {root}", buffers) as call, flattened(buffers) as flats:
@@ -172,19 +169,11 @@ class TorchDistLink(Link):
             self._meet(call)
             works = [self._groups.broadcast(part, root) for part in data]
             if self.rank == root:  # count the whole tree's traffic on the root
-                self._count((self.world - 1) * num_bytes)
+                self.traffic.sent((self.world - 1) * num_bytes)
             self._wait(works)
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         return all_reduce_bytes(self.transport, nbytes, self.world)
-
-    def _ring_bytes(self, num_bytes: int) -> int:
-        """Return the bytes that a ring all-reduce sends. Gloo and NCCL use a ring, but torch does not count bytes."""
-        return ring_all_reduce_bytes(num_bytes, self.world)
-
-    def _count(self, num_bytes: int) -> None:
-        self.traffic.bytes_sent += num_bytes
-        self.traffic.messages += 1
 
     def _wait(self, works: list[Started]) -> None:
         self._groups.wait(works, self.deadline_s, self._describe_call)
@@ -205,7 +194,7 @@ class TorchDistLink(Link):
         if data is not None:
             mine[_SLOT_HEAD.size : _SLOT_HEAD.size + data.numel()] = data
         slots = []
-        for slot in self._exchange_slots(mine):
+        for slot in self._gather_bytes(mine):
             their_digest, their_rows = _SLOT_HEAD.unpack(_to_bytes(slot[: _SLOT_HEAD.size]))
             slots.append(_Slot(their_digest, their_rows, slot[_SLOT_HEAD.size :]))
         self.traffic.waited(begin, time.monotonic())
@@ -213,19 +202,11 @@ class TorchDistLink(Link):
             raise self._mismatch(call, [slot.digest for slot in slots])
         return slots
 
-    def _exchange_slots(self, mine: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        import torch
-
-        gathered = torch.empty(self.world * SLOT_BYTES, dtype=torch.uint8)
-        self._count((self.world - 1) * SLOT_BYTES)
-        self._wait([self._groups.all_gather(gathered, mine)])
-        return torch.split(gathered, SLOT_BYTES)
-
     def _mismatch(self, call: Meta, digests: list[bytes]) -> Mismatch:
         """Exchange call descriptions with all ranks, and return a Mismatch error that lists them."""
         site = f" at {call_site()} (its call {self._seq})".encode()
         text = f"{call}".encode()[: SLOT_BYTES - len(site)] + site
-        slots = self._exchange_slots(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
+        slots = self._gather_bytes(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
         texts = [_to_bytes(slot).rstrip(b"\0").decode(errors="replace") for slot in slots]
         usual = max(digests, key=digests.count)
         odd = [k for k, digest in enumerate(digests) if digest != usual]
@@ -365,14 +346,9 @@ def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
     """Reduce ``parts`` in rank order into the first one, and return it."""
-    import torch
-
     total, *rest = parts
     for part in rest:
-        if op == "sum":
-            total.add_(part)
-        else:
-            torch.maximum(total, part, out=total)
+        reduce_into(op, total, part, out=total)
     return total
 
 

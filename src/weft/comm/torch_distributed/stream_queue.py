@@ -30,13 +30,11 @@ class StreamQueue(GpuQueue):
         deadline_s: float,
         guard: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self._groups, self._traffic, self._world, self._deadline_s, self._guard = (
-            groups,
-            traffic,
-            world,
-            deadline_s,
-            guard,
-        )
+        self._groups = groups
+        self._traffic = traffic
+        self._world = world
+        self._deadline_s = deadline_s
+        self._guard = guard
         self._queued: list[Started] = []
         self._joined: list[Started] = []  # the latest works that the stream waits for; NCCL finishes them in order
         self._copy_back = ExitStack()
@@ -49,16 +47,14 @@ class StreamQueue(GpuQueue):
                 sent = torch.view_as_real(flat) if flat.is_complex() else flat
                 if not torch_reduces(sent):  # such as bool and int16
                     self._copy_back.callback(flat.copy_, sent := flat.long())
-                self._traffic.bytes_sent += ring_all_reduce_bytes(sent.nbytes, self._world)
-                self._traffic.messages += 1
+                self._traffic.sent(ring_all_reduce_bytes(sent.nbytes, self._world))
                 self._queued.append(self._groups.all_reduce(sent, op))
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         parts: list[torch.Tensor] = []
         gathered = tensor.new_empty(self._world, len(tensor))
         with self._guard():
-            self._traffic.bytes_sent += (self._world - 1) * tensor.nbytes
-            self._traffic.messages += 1
+            self._traffic.sent((self._world - 1) * tensor.nbytes)
             self._queued.append(self._groups.all_gather(gathered.view(-1), tensor))
         # Copies are aligned, so their bytes can be viewed as any dtype.
         self._copy_back.callback(lambda: parts.extend(part.clone() for part in gathered))
