@@ -105,7 +105,7 @@ class Receiving:
     def begin(self, head: Head) -> None:
         self.began = time.monotonic()
         self.views = self._place(head)
-        expected = sum(len(v) for v in self.views)
+        expected = sum(map(len, self.views))
         if expected != head.payload_bytes:
             raise CommError(
                 f"Process {self.peer} sent {head.payload_bytes} bytes, but {expected} were expected.", (self.peer,)
@@ -124,7 +124,9 @@ class _ReceivingAny(Receiving):
 
     def begin(self, head: Head) -> None:
         super().begin(head)
-        self._head = head if head.lent is None else head._replace(lent=None)  # only the views may hold the loan
+        self._head = head
+        if head.lent is not None:  # only the views may hold the loan
+            self._head = head._replace(lent=None)
 
     def finish(self) -> None:
         super().finish()
@@ -142,9 +144,7 @@ def allocate(head: Head) -> Sequence[memoryview]:
 
 
 class Endpoint(ABC):
-    member: int
-    incarnation: int
-    deadline_s: float
+    """The connections of process ``member`` to its peers. ``incarnation`` counts the restarts of the process."""
 
     def __init__(self, member: int, incarnation: int = 0, deadline_s: float = DEADLINE_S) -> None:
         self.member = member
@@ -156,11 +156,10 @@ class Endpoint(ABC):
         self._heard: dict[int, float] = {}  # time of each peer's last heartbeat or data
         #: Per-peer overrides of ``deadline_s``, the time without a heartbeat after which a peer is reported as silent.
         self.patience: dict[int, float] = {}
-        self._asked: dict[int, float] = {}  # time of each unanswered PING from recv_any
-        self._silent: set[int] = set()  # peers already reported as silent
-        self._silent_since: dict[int, float] = {}
-        self._last_heartbeat_sent = 0.0  # time of our last heartbeat to the watched peers
-        self._look_again = 0.0
+        self._pinged_at: dict[int, float] = {}  # time of each unanswered PING from recv_any
+        self._silent: dict[int, float] = {}  # time at which each peer was reported as silent
+        self._next_heartbeat = 0.0  # time of our next heartbeat to the watched peers
+        self._next_liveness_check = 0.0
         self._place_any: Place | None = None
         self._interruption: CommError | None = None
         #: Called for a frame that no receive is waiting for. It may claim the frame with ``irecv``, or raise.
@@ -239,9 +238,17 @@ class Endpoint(ABC):
         if peer in self._lost:
             return Sending(peer)
         if self._num_queued(peer) >= MAX_QUEUED:
-            self._wait_until(lambda: self._num_queued(peer) < MAX_QUEUED, peer)
-        views = [v for v in (memoryview(p).cast("B") for p in payload) if len(v)]
-        head = Head(Kind.DATA, self.member, self.incarnation, seq, meta, sum(len(v) for v in views))
+            self._wait_for_queue(peer)
+        views = [memoryview(part).cast("B") for part in payload]
+        views = [view for view in views if len(view)]
+        head = Head(
+            kind=Kind.DATA,
+            sender=self.member,
+            incarnation=self.incarnation,
+            seq=seq,
+            meta=meta,
+            payload_bytes=sum(map(len, views)),
+        )
         return self._send(peer, head, views)
 
     def irecv(self, peer: int, place: Place, filled: Callable[[int], None] | None = None) -> Receiving:
@@ -257,8 +264,9 @@ class Endpoint(ABC):
         self, peer: int, seq: int, meta: Meta, payload: Sequence[Buffer] = (), deadline_s: float | None = None
     ) -> None:
         """Send a frame and block until ``payload`` may be reused. The peer may not have read the frame yet."""
-        until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
-        self.wait([self.isend(peer, seq, meta.encode(), payload)], until, doing=f"the sending of {meta}")
+        until = self._expiry(deadline_s)
+        sending = self.isend(peer, seq, meta.encode(), payload)
+        self.wait([sending], until, doing=f"the sending of {meta}")
 
     def recv_any(self, deadline_s: float | None = None, place: Place = allocate) -> Event:
         """Return the next event: a frame from any peer, or a peer that joined, was lost or went silent.
@@ -270,16 +278,14 @@ class Endpoint(ABC):
         Raises:
             DeadlineExceeded: If no event occurs in time.
         """
-        until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
+        until = self._expiry(deadline_s)
         self._place_any = place
         try:
             while not self._events:
-                if self._interruption is not None:
-                    raise self._interruption
-                left = until - time.monotonic()
-                self._progress(max(0.0, min(left, self._look_every_s)))
-                self._look_for_silent()
-                if left <= 0 and not self._events:
+                remaining_s = until - time.monotonic()
+                self.serve(max(0.0, min(remaining_s, self._liveness_interval_s)))
+                self._check_liveness()
+                if remaining_s <= 0 and not self._events:
                     raise DeadlineExceeded(
                         f"Process {self.member} timed out while waiting for a message from any peer."
                     )
@@ -287,38 +293,44 @@ class Endpoint(ABC):
         finally:
             self._place_any = None
 
-    @property
-    def _look_every_s(self) -> float:
-        return ask_after_s(min([self.deadline_s, *self.patience.values()])) / 4
+    def _expiry(self, deadline_s: float | None) -> float:
+        """Return the ``time.monotonic`` value at which a call that starts now times out."""
+        if deadline_s is None:
+            deadline_s = self.deadline_s
+        return time.monotonic() + deadline_s
 
-    def _look_for_silent(self) -> None:
+    @property
+    def _liveness_interval_s(self) -> float:
+        return ping_after_s(min([self.deadline_s, *self.patience.values()])) / 4
+
+    def _check_liveness(self) -> None:
         """Ping peers that have been quiet for a while, and queue a ``Silent`` event for those that have timed out.
 
         Call this only after reading incoming frames, which may contain their replies.
         """
         now = time.monotonic()
-        if now < self._look_again:  # a busy server cannot afford to check every peer after every frame
+        if now < self._next_liveness_check:  # a busy server cannot afford to check every peer after every frame
             return
-        self._look_again = now + self._look_every_s
+        self._next_liveness_check = now + self._liveness_interval_s
         for peer in self.peers:
-            quiet_s, asked = now - self._heard.setdefault(peer, now), self._asked.get(peer)
-            patience_s = self.patience.get(peer, self.deadline_s)
-            answer_s = ask_after_s(patience_s)
-            if quiet_s < answer_s:
-                self._asked.pop(peer, None)
-                self._silent.discard(peer)
-            elif asked is None or asked < self._heard[peer]:
-                self._asked[peer] = now
+            quiet_s = now - self._heard.setdefault(peer, now)
+            pinged_at = self._pinged_at.get(peer)
+            timeout_s = self.patience.get(peer, self.deadline_s)
+            ping_s = ping_after_s(timeout_s)
+            if quiet_s < ping_s:
+                self._pinged_at.pop(peer, None)
+                self._silent.pop(peer, None)
+            elif pinged_at is None or pinged_at < self._heard[peer]:
+                self._pinged_at[peer] = now
                 self._send(peer, self._control(Kind.PING), ())
-            elif quiet_s >= patience_s and now - asked >= answer_s and peer not in self._silent:
-                self._silent.add(peer)
-                self._silent_since[peer] = now
+            elif quiet_s >= timeout_s and now - pinged_at >= ping_s and peer not in self._silent:
+                self._silent[peer] = now
                 self._events.append(Silent(peer, self._incarnation_of(peer), quiet_s))
 
     @property
     def silent(self) -> frozenset[int]:
         """The peers that were reported as ``Silent`` and have sent nothing since."""
-        return frozenset(p for p in self._silent if self._heard.get(p, 0.0) <= self._silent_since.get(p, 0.0))
+        return frozenset(peer for peer, since in self._silent.items() if self._heard[peer] <= since)
 
     def _incarnation_of(self, peer: int) -> int:
         return 0
@@ -346,19 +358,23 @@ class Endpoint(ABC):
         """
         handles = list(handles)
         try:
-            while pending := [h for h in handles if not h.done]:
-                self._raise_if_lost({h.peer for h in pending}, watch, doing)
+            while pending := {handle.peer for handle in handles if not handle.done}:
+                # Stop if the operation can no longer finish.
+                self._raise_if_lost(pending, watch, doing)
                 if self._interruption is not None:
                     raise self._interruption
                 now = time.monotonic()
                 if now >= until:
-                    raise self._late({h.peer for h in pending}, watch, until, doing)
-                if watch and now - self._last_heartbeat_sent >= self._heartbeat_interval_s:
-                    self._send_heartbeats(watch)
-                    self._last_heartbeat_sent = now
-                self._progress(
-                    min(until, self._last_heartbeat_sent + self._heartbeat_interval_s if watch else until) - now
-                )
+                    raise self._timeout_error(pending, watch, until, doing)
+
+                # Transfer data until the timeout, or until the next heartbeat is due.
+                wake_at = until
+                if watch:
+                    if now >= self._next_heartbeat:
+                        self._send_heartbeats(watch)
+                        self._next_heartbeat = now + self._heartbeat_interval_s
+                    wake_at = min(until, self._next_heartbeat)
+                self._progress(wake_at - now)
         except BaseException:
             for posted in self._posted.values():  # canceled receives must not claim later frames
                 for receiving in set(posted).intersection(handles):
@@ -370,10 +386,11 @@ class Endpoint(ABC):
 
         A process that only sends must call this. Otherwise it would neither notice a lost peer nor drain its sockets.
         """
-        heard: list[float | None] | None = None
-        while heard != (now := [self._heard.get(peer) for peer in sorted(peers)]):
-            heard = now
+        while True:
+            heard = [self._heard.get(peer) for peer in peers]
             self._progress(0.0)
+            if heard == [self._heard.get(peer) for peer in peers]:
+                break
         self._raise_if_lost(peers, (), doing)
 
     def serve(self, timeout_s: float) -> None:
@@ -416,38 +433,53 @@ class Endpoint(ABC):
                 self._send(peer, self._control(Kind.PONG), ())
 
     def _raise_if_lost(self, needed: Collection[int], watch: Collection[int], doing: object) -> None:
+        """Raise the error that best explains why peers in ``needed`` or ``watch`` disconnected, if any did."""
         if not self._lost:
             return
         gone = [lost for peer, lost in sorted(self._lost.items()) if peer in watch or peer in needed]
-        raise_for(gone, needed, doing)
+        for lost in gone:
+            if lost.error is not None:
+                raise lost.error
 
-    def _late(self, needed: Collection[int], watch: Collection[int], until: float, doing: object) -> DeadlineExceeded:
-        silent = {
-            p for p in watch if p in self.peers and self._heard.get(p, 0.0) < until - 4 * self._heartbeat_interval_s
-        }
+        # A death is always an error. A clean disconnect is one only if the operation still needs that peer.
+        ranks = tuple(lost.peer for lost in gone if not lost.left)
+        if ranks:
+            reason = self._lost[ranks[0]].reason
+        else:
+            ranks = tuple(lost.peer for lost in gone if lost.peer in needed)
+            reason = "the connection was closed before the operation finished"
+        if ranks:
+            raise PeerLost(f"Cannot complete {doing}: {ranks_are(ranks)} gone ({reason}).", ranks)
+
+    def _timeout_error(
+        self, needed: Collection[int], watch: Collection[int], until: float, doing: object
+    ) -> DeadlineExceeded:
+        """Return the error for a timeout, which names the peers that most likely caused it."""
+        cutoff = until - 4 * self._heartbeat_interval_s
+        silent = {p for p in watch if p in self.peers and self._heard.get(p, 0.0) < cutoff}
         not_ahead = {p for p in silent if not self._is_ahead(p)}  # their heartbeats may be behind an unclaimed frame
-        ranks = tuple(sorted(not_ahead or silent or needed))
+        ranks = sorted(not_ahead or silent or needed)
         if watch and not silent:
             return timeout_error(ranks, self.deadline_s, doing, "responsive, but too slow to finish")
         return timeout_error(ranks, self.deadline_s, doing)
 
-    def _wait_until(self, ready: Callable[[], bool], peer: int) -> None:
+    def _wait_for_queue(self, peer: int) -> None:
         until = time.monotonic() + self.deadline_s
-        while not ready():
-            left = until - time.monotonic()
-            if left <= 0:
+        while self._num_queued(peer) >= MAX_QUEUED:
+            remaining_s = until - time.monotonic()
+            if remaining_s <= 0:
                 raise DeadlineExceeded(
                     f"Timed out after {self.deadline_s:g} s waiting for process {peer} to receive its messages. The "
                     f"send queue is full ({MAX_QUEUED} messages). Check whether that process is stuck, or use a "
                     "longer --deadline.",
                     (peer,),
                 )
-            self._progress(left)
+            self._progress(remaining_s)
 
     # Helpers for transports
 
     def _control(self, kind: Kind, meta: bytes = b"") -> Head:
-        return Head(kind, self.member, self.incarnation, 0, meta, 0)
+        return Head(kind, self.member, self.incarnation, seq=0, meta=meta, payload_bytes=0)
 
     def _goodbye(self, error: CommError | None) -> Head:
         if error is None:
@@ -463,8 +495,8 @@ class Endpoint(ABC):
         """
         if not self._posted.get(peer) and self._place_any is None and self.on_unclaimed is not None:
             self.on_unclaimed(peer, head)
-        if posted := self._posted.get(peer):
-            receiving = posted.popleft()
+        if self._posted.get(peer):
+            receiving = self._posted[peer].popleft()
         elif self._place_any is not None:
             receiving = _ReceivingAny(peer, self._place_any, self._events)
         else:
@@ -484,35 +516,15 @@ class Endpoint(ABC):
 
     def _on_peer_lost(self, lost: Lost) -> None:
         self._lost[lost.peer] = lost
-        self._asked.pop(lost.peer, None)
-        self._silent.discard(lost.peer)
+        self._pinged_at.pop(lost.peer, None)
+        self._silent.pop(lost.peer, None)
         self._events.append(lost)
         self._posted.pop(lost.peer, None)
 
 
-def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> None:
-    """Raise the error that best explains why the peers in ``gone`` disconnected.
-
-    If a peer reported an error, that error is raised. Otherwise PeerLost is raised if a peer died, or if a peer in
-    ``needed`` closed its connection. Other clean disconnects are not errors.
-    """
-    for lost in gone:
-        if lost.error is not None:
-            raise lost.error
-    if dead := [lost for lost in gone if not lost.left]:
-        ranks = tuple(lost.peer for lost in dead)
-        raise PeerLost(f"Cannot complete {doing}: {ranks_are(ranks)} gone ({dead[0].reason}).", ranks)
-    if left := tuple(lost.peer for lost in gone if lost.peer in needed):
-        raise PeerLost(
-            f"Cannot complete {doing}: {ranks_are(left)} gone (the connection was closed before the operation "
-            "finished).",
-            left,
-        )
-
-
-def ask_after_s(patience_s: float) -> float:
-    """Return how many seconds a peer may be quiet before it is pinged, given the silence timeout ``patience_s``."""
-    return min(1.0, patience_s / 4)
+def ping_after_s(timeout_s: float) -> float:
+    """Return how many seconds a peer may be quiet before it is pinged, given the silence timeout ``timeout_s``."""
+    return min(1.0, timeout_s / 4)
 
 
 def error_in(goodbye: Head) -> CommError | None:
@@ -525,7 +537,9 @@ def error_in(goodbye: Head) -> CommError | None:
         raise CommError(
             f"A peer reported an error while disconnecting, but the report cannot be decoded: {reason}."
         ) from reason
-    return error if isinstance(error, CommError) else CommError(str(error))
+    if isinstance(error, CommError):
+        return error
+    return CommError(str(error))
 
 
 def ranks_are(ranks: Sequence[int]) -> str:

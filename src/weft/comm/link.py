@@ -119,6 +119,8 @@ class GpuQueue(ABC):
 
 
 class Link(ABC):
+    """One rank's connection to a group of ``world`` ranks. Use it from one thread at a time."""
+
     rank: int
     world: int
     deadline_s: float
@@ -131,6 +133,8 @@ class Link(ABC):
     def error(self) -> CommError | None:
         """The error that broke this link, if the transport records it."""
         return None
+
+    # Buffers
 
     def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return a zeroed flat buffer in the memory that this transport reduces fastest.
@@ -149,6 +153,8 @@ class Link(ABC):
         races.
         """
         return []
+
+    # Collectives
 
     @abstractmethod
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
@@ -174,10 +180,10 @@ class Link(ABC):
         import torch
 
         for buffer in buffers:
-            every = self.all_gather(buffer.detach().reshape(1, -1))
-            total = torch.zeros_like(every[0])
+            gathered = self.all_gather(buffer.detach().reshape(1, -1))
+            total = torch.zeros_like(gathered[0])
             for rank in sorted(takes):
-                total.add_(every[rank], alpha=takes[rank])
+                total.add_(gathered[rank], alpha=takes[rank])
             buffer.detach().copy_(total.view(buffer.shape))
 
     def collect(self, tensor: Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, Tensor]:
@@ -188,8 +194,8 @@ class Link(ABC):
             takes: Ranks whose tensors this rank receives.
             gives: Ranks that receive this rank's tensor.
         """
-        every = self.all_gather(tensor.detach().reshape(1, -1))
-        return {rank: every[rank].view(tensor.shape) for rank in sorted(takes)}
+        gathered = self.all_gather(tensor.detach().reshape(1, -1))
+        return {rank: gathered[rank].view(tensor.shape) for rank in sorted(takes)}
 
     @abstractmethod
     def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
@@ -203,9 +209,8 @@ class Link(ABC):
             mine: This rank's input of shape (n,). It may be a view of this rank's row of the output.
         """
         for part in self._pieces(mine):
-            for row, piece in zip(
-                whole, self.all_gather(mine[part][None]), strict=True
-            ):  # the added dim makes all_gather check the lengths
+            pieces = self.all_gather(mine[part][None])  # the added dim makes all_gather check the lengths
+            for row, piece in zip(whole, pieces, strict=True):
                 row[part].copy_(piece[0])
 
     def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
@@ -216,9 +221,11 @@ class Link(ABC):
             given: Input of shape (world, n). It is not modified.
         """
         for part in self._pieces(mine):
-            held = given[:, part].clone()
-            self.all_reduce([held])
-            mine[part].copy_(held[self.rank])
+            total = given[:, part].clone()
+            self.all_reduce([total])
+            mine[part].copy_(total[self.rank])
+
+    # Point-to-point messages
 
     def send(self, tensor: Tensor) -> None:
         """Send a flat uint8 tensor to the other rank of a two-rank link. Block until the tensor may be reused."""
@@ -257,6 +264,8 @@ class Link(ABC):
             "messages with fetch()."
         )
 
+    # Helpers for transports
+
     def _check_root(self, root: int) -> None:
         if not 0 <= root < self.world:
             raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
@@ -270,9 +279,11 @@ class Link(ABC):
 
         The chunks are small enough that all-gathering one of them needs at most ``PIECE_BYTES`` of memory.
         """
-        step = max(1, PIECE_BYTES // (self.world * mine.element_size()))
-        for start in range(0, max(1, mine.numel()), step):
-            yield slice(start, min(start + step, mine.numel()))
+        chunk_numel = max(1, PIECE_BYTES // (self.world * mine.element_size()))
+        for start in range(0, max(1, mine.numel()), chunk_numel):
+            yield slice(start, start + chunk_numel)
+
+    # Synchronization and control
 
     def wait_for_gpu(self, event: torch.Event) -> None:
         """Block until the GPU has reached ``event``, with a timeout for any all-reduce of ``queue`` before it."""
@@ -418,8 +429,11 @@ class SoloLink(Link):
     """A link with a single rank, on which collectives need no communication."""
 
     def __init__(self) -> None:
-        self.rank, self.world, self.deadline_s = 0, 1, DEADLINE_S
-        self.traffic, self.transport = Traffic(), "none"
+        self.rank = 0
+        self.world = 1
+        self.deadline_s = DEADLINE_S
+        self.traffic = Traffic()
+        self.transport = "none"
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         pass

@@ -48,9 +48,16 @@ def round_header_numel(world: int) -> int:
 
 
 #: The kinds of checkpoint state that only some patterns have.
-HELD_BACK, INNER, OUTER = "held back", "inner", "outer"
+HELD_BACK = "held back"
+INNER = "inner"
+OUTER = "outer"
+SERVED = "served"
+CLIENTS = "clients"
+OWN = "own"
+UNSENT = "unsent"
+PAST = "past"
+
 OUTER_MOMENTUM = "outer momentum"  # the checkpoint key of the OUTER state
-SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past"
 
 
 @dataclass(frozen=True)

@@ -15,20 +15,29 @@ from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: AllReduce) -> Replica:
-    chain = [ClipNorm(pattern.clip_norm)] if pattern.clip_norm is not None else []
+    chain = []
+    if pattern.clip_norm is not None:
+        chain.append(ClipNorm(pattern.clip_norm))
     return Replica(ctx, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
 
 
 def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
-    facts, config, link = replica.ctx.facts, replica.ctx.config, replica.link
-    mean: GradientAllReduce
+    """Return the fastest gradient exchange that supports the task, the options and the transport."""
+    facts = replica.ctx.facts
+    config = replica.ctx.config
+    link = replica.link
+
+    exchange: GradientAllReduce
     if link.world > 1 and (pattern.combine.robust or config.attackers):
-        mean = RobustMean(replica, link, pattern.combine)
+        exchange = RobustMean(replica, link, pattern.combine)
     elif not pattern.why_not_shared(facts, link.world, link.transport):
-        mean = SharedStepAllReduce(replica, link)
+        exchange = SharedStepAllReduce(replica, link)
     elif not pattern.why_not_overlapped(facts, config, link.transport):
-        mean = OverlappedAllReduce(replica, link, pattern.compress)
+        exchange = OverlappedAllReduce(replica, link, pattern.compress)
     else:
-        mean = GradientAllReduce(replica, link, compress=pattern.compress)
-    mean.divergence_check = DivergenceCheck(replica, has_copy=not isinstance(mean, SharedStepAllReduce))
-    return mean
+        exchange = GradientAllReduce(replica, link, compress=pattern.compress)
+
+    # Workers that share the optimizer step also share one copy of the parameters.
+    has_copy = not isinstance(exchange, SharedStepAllReduce)
+    exchange.divergence_check = DivergenceCheck(replica, has_copy=has_copy)
+    return exchange

@@ -20,7 +20,7 @@ from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.patterns.base import Pattern
-from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact, SideEffects
+from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_state import batch_state_warning
 from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
@@ -82,7 +82,7 @@ def preflight(
     """
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
-    name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
+    name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if pattern.capabilities.splits_model else target  # the model may not fit on one GPU
     assign_device(task, device)
@@ -90,7 +90,7 @@ def preflight(
     data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
-    model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
+    model, casting, precision_warning = make_model(task, data, device, config.dtype, saved_model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
@@ -108,8 +108,8 @@ def preflight(
     rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
 
     batches = BatchLoader(data.train, task, device, casting)
-    if least := min_batch_size(task, model, batches) if 1 in data.clients else 0:
-        data = drop_small_clients(data, task, config, pattern, least)
+    if min_batch := min_batch_size(task, model, batches) if 1 in data.clients else 0:
+        data = drop_small_clients(data, task, config, pattern, min_batch)
     batch_of = partial(representative_batch, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
     carries = ""
@@ -121,8 +121,8 @@ def preflight(
     other = None if is_single else partial(batch_of, -(-config.batch // workers), from_end=True)
     step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
     test_batches = BatchLoader(data.test, task, device, casting)
-    held_out = test_batches(np.arange(min(data.num_test, 2)))
-    evaluation = trial_evaluation(task, pattern, model, params, held_out)
+    validation_batch = test_batches(np.arange(min(data.num_test, 2)))
+    evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
     if not (pattern.capabilities.splits_model or task.private_data):  # such runs render no pictures
         check_picture(task, model)
     if not pattern.capabilities.workers_run_optimizer:
@@ -130,40 +130,50 @@ def preflight(
     running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
 
     messages = [
-        rounded,
+        precision_warning,
         about_norm,
         eval_mode_warning(model, name),
         gradient_hook_warning(model, name, workers),
         max_norm_warning(model, name, workers),
         *dict.fromkeys(data.warnings),
     ]
-    about_loss, some = "", probe_source(data, batches)
+    about_loss, source = "", probe_source(data, batches)
     checks = not is_checked or pattern.workload.has_private_data
     # Clients are weighted by num_examples too.
     if checks and (pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None):
-        about_loss = loss_weighting_warning(task, model, *some, data.train)
-        if not (about_loss or step.writes or hooked_parameter(model)):
-            about_loss = gradient_averaging_warning(task, model, *some, step.remembered)
+        about_loss = loss_weighting_warning(task, model, *source, data.train)
+        if not (about_loss or step.side_effects.writes_parameter or hooked_parameter(model)):
+            about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes)
         messages.append(about_loss)
     if checks and not is_single and data.num_test > 1:
         messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation))
     if workers > 1:
-        messages.append(batch_state_warning(task, model, *some, step.remembered))
-        messages.append(buffer_averaging_warning(task, model, *some, running))
-    least = least or min_batch_size(task, model, some[0])
+        messages.append(batch_state_warning(task, model, *source, step.changed_attributes))
+        messages.append(buffer_averaging_warning(task, model, *source, running))
+    min_batch = min_batch or min_batch_size(task, model, source[0])
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
-    most = pattern.workload.num_local_batches(max(config.workers, may_join))
-    if pattern.workload.num_clients is None and config.batch < least * most and least > 1:
+    max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
+    if pattern.workload.num_clients is None and config.batch < min_batch * max_workers and min_batch > 1:
         messages.append(
-            f"batch={config.batch} leaves some of {most} workers a single example, which BatchNorm cannot normalize. "
-            f"They compute it together with a second example. Use --batch {least * most} or more to avoid that."
+            f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot normalize. "
+            f"They compute it together with a second example. Use --batch {min_batch * max_workers} or more to avoid that."
         )
     momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
-    writes = step.writes or evaluation.writes
+    writes = step.side_effects.writes_parameter or evaluation.writes
     tried = TriedTask(
-        task, config, model, optimizer, schedule, batch_of, some[0], held_out, beside, bool(step.sparse), writes
+        task,
+        config,
+        model,
+        optimizer,
+        schedule,
+        batch_of,
+        source[0],
+        validation_batch,
+        beside,
+        bool(step.sparse),
+        writes,
     )
     facts = Facts(
         params=[
@@ -178,7 +188,7 @@ def preflight(
         indexes=data.indexes,
         about_data=data.notes,
         owned=data.owned,
-        least_examples=least,
+        least_examples=min_batch,
         samples=samples,
         activation_bytes=step.activation_bytes,
         unsaved=step.unsaved,
@@ -193,7 +203,7 @@ def preflight(
         why_device=why_device,
         gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
         cores=cores,
-        memory_left=left,
+        memory_left=free_bytes,
         federated=FederatedFacts(
             client_examples=data.clients,
             evaluated_clients=data.evaluated_clients,
@@ -209,23 +219,17 @@ def preflight(
             momentum=None if isinstance(momentum, str) else momentum,
             why_no_momentum=momentum if isinstance(momentum, str) else "",
             lr_drop_step=rate_drops_at,
-            is_random=step.draws,
+            is_random=step.is_random,
         ),
-        side_effects=SideEffects(
-            writes_parameter=writes,
-            changes_parameter=step.changes,
-            moves_parameter=moves,
-            reassigns_parameter=step.reassigns,
-            sets_optimizer_option=step.sets,
-            freezes_parameter=step.freezes,
-            carries_data=carries,
+        side_effects=msgspec.structs.replace(
+            step.side_effects, writes_parameter=writes, moves_parameter=moves, carries_data=carries
         ),
         **before_step,
     )
     if pattern.preflight:
         facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
     if pattern.workload.has_microbatches(facts):
-        if text := microbatch_buffer_warning(task, model, *some, running):
+        if text := microbatch_buffer_warning(task, model, *source, running):
             facts.warnings.append(text)
         if step.repeated_writes:
             facts.warnings.append(
@@ -248,7 +252,12 @@ def preflight(
     if data.first is None:  # the time to read a stream cannot be measured here
         step_cost = measure_step_cost(task, model, optimizer, batch_of, facts, config, workers)
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
-    if step.changes and workers > 1 and other is not None and not max_norm_warning(model, name, workers):
+    if (
+        step.side_effects.changes_parameter
+        and workers > 1
+        and other is not None
+        and not max_norm_warning(model, name, workers)
+    ):
         # This check comes last, because it creates new models and the task may store them.
         if text := parameter_write_warning(task, lambda: build_model(task, device, casting), batch, other()):
             facts.warnings.append(text)
@@ -277,13 +286,13 @@ def representative_batch(
 
     Batches for which ``Task.num_examples`` returns 0 are skipped if possible, because their loss may be NaN.
     """
-    there = (data.num_train or examples) if data.first is None else len(data.first)
-    num = min(there, examples)
-    apart = 1 if pattern.workload.num_clients is None else there // num  # for clients, sample across the dataset
-    starts = range(0, there - (num - 1) * apart, num)
+    available = (data.num_train or examples) if data.first is None else len(data.first)
+    num = min(available, examples)
+    stride = 1 if pattern.workload.num_clients is None else available // num  # for clients, sample across the dataset
+    starts = range(0, available - (num - 1) * stride, num)
     for start in (starts[::-1] if from_end else starts)[:MAX_BATCHES]:
-        places = start + np.arange(num) * apart
-        batch = batches(places) if data.first is None else batches.of([data.first[k] for k in places])
+        indices = start + np.arange(num) * stride
+        batch = batches(indices) if data.first is None else batches.of([data.first[k] for k in indices])
         if count_examples(task, batch):
             break
     return batch
