@@ -13,12 +13,12 @@ import struct
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from weft.comm.endpoint import Endpoint, Lost, Sending
 from weft.comm.framing import MAX_PAYLOAD, Head, Kind
-from weft.comm.link import DEADLINE_S
 from weft.comm.shm.region import LINE, TAKEN, Region, align
 from weft.comm.tcp import Address, TcpEndpoint
 from weft.comm.tcp_connection import Connection, is_from
@@ -34,7 +34,7 @@ class ShmEndpoint(TcpEndpoint):
     """An endpoint that passes large payloads through the shared ``region``, which must be created before forking.
 
     ``ranks`` maps each process ID to its rank in the region. Payloads for processes that are not in ``ranks`` are sent
-    through sockets.
+    through sockets. The other arguments are those of ``TcpEndpoint``.
     """
 
     def __init__(
@@ -44,12 +44,8 @@ class ShmEndpoint(TcpEndpoint):
         addresses: Mapping[int, Address],
         region: Region,
         ranks: Mapping[int, int],
-        deadline_s: float = DEADLINE_S,
-        incarnation: int = 0,
-        rejoin: bool = False,
-        open_from: int | None = None,
-        dials: bool = True,
-        key: str = "",
+        *args: Any,
+        **options: Any,
     ) -> None:
         self._region, self._ranks = region, dict(ranks)
         self._heap = np.frombuffer(region.memory, np.uint8, region.nbytes_per_rank, region.heap(ranks[member]))
@@ -59,7 +55,7 @@ class ShmEndpoint(TcpEndpoint):
         self._kept_by: defaultdict[int, list[Sending]] = defaultdict(list)  # open loans of lost peers
         self._returns: deque[tuple[int, int, int]] = deque()  # (peer, incarnation, number) of loans to return
         self._borrowed: dict[Connection, Head] = {}  # loans whose frames are still unclaimed
-        super().__init__(member, listener, addresses, deadline_s, incarnation, rejoin, open_from, dials, key)
+        super().__init__(member, listener, addresses, *args, **options)
 
     def memory(self, nbytes: int) -> memoryview:
         word = self._region.control(self._ranks[self.member]) // 8 + TAKEN
@@ -75,10 +71,9 @@ class ShmEndpoint(TcpEndpoint):
     # Lending
 
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
-        offset = self._place_of(payload[0]) if payload and head.kind is Kind.DATA and peer in self._ranks else None
+        offset = self._heap_offset(payload[0]) if payload and head.kind is Kind.DATA and peer in self._ranks else None
         returned = self._returned_with(peer) if offset is not None else 0
-        if self._returns:
-            self._give_back()
+        self._return_loans()
         if offset is None:
             return super()._send(peer, head, payload)
         nbytes = len(payload[0])
@@ -89,7 +84,7 @@ class ShmEndpoint(TcpEndpoint):
             self._lent[peer, number] = sending
         return sending
 
-    def _place_of(self, view: memoryview) -> int | None:
+    def _heap_offset(self, view: memoryview) -> int | None:
         """Return the offset of ``view`` in this process's heap, or None if the view cannot be lent."""
         if len(view) < MIN_LOAN_BYTES:
             return None
@@ -110,15 +105,14 @@ class ShmEndpoint(TcpEndpoint):
         self._returns.popleft()
         return 1 + number
 
-    def _give_back(self) -> None:
+    def _return_loans(self) -> None:
         while self._returns:
             peer, incarnation, number = self._returns.popleft()
             if peer in self._connected and self._connected[peer].incarnation == incarnation:
                 super()._send(peer, self._control(Kind.RETURN, _NUMBER.pack(number)), ())
 
     def _progress(self, timeout_s: float) -> None:
-        if self._returns:
-            self._give_back()
+        self._return_loans()
         super()._progress(timeout_s)
 
     # Borrowing
@@ -129,18 +123,18 @@ class ShmEndpoint(TcpEndpoint):
             if head.kind is Kind.LENT and peer in self._ranks:
                 return self._take_loan(peer, connection, head)
             if head.kind is Kind.RETURN and not head.payload_bytes and len(head.meta) == _NUMBER.size:
-                self._has_back(peer, *_NUMBER.unpack(head.meta))
+                self._on_loan_returned(peer, *_NUMBER.unpack(head.meta))
                 connection.reader.place(())
                 return True
         return super()._take_head(connection, head)
 
-    def _has_back(self, peer: int, number: int) -> None:
+    def _on_loan_returned(self, peer: int, number: int) -> None:
         if (sending := self._lent.pop((peer, number), None)) is None:
             raise ConnectionResetError("it released a shared memory buffer that it did not hold")
         sending.done = True
 
-    def _take_loan(self, peer: int, connection: Connection, told: Head) -> bool:
-        head = self._borrowed.pop(connection, None) or self._borrow(peer, connection.incarnation, told)
+    def _take_loan(self, peer: int, connection: Connection, lent_head: Head) -> bool:
+        head = self._borrowed.pop(connection, None) or self._borrow(peer, connection.incarnation, lent_head)
         receiving = self._receiving(peer, head)
         if receiving is None:
             self._borrowed[connection] = head
@@ -168,32 +162,29 @@ class ShmEndpoint(TcpEndpoint):
         connection.reader.place(rest, None if filled is None else lambda k: filled(ends[k]))
         return True
 
-    def _borrow(self, peer: int, incarnation: int, told: Head) -> Head:
+    def _borrow(self, peer: int, incarnation: int, lent_head: Head) -> Head:
         """Convert a LENT header to a DATA header that holds a view of the sender's shared memory.
 
         The loan is returned when the last reference to that view is dropped.
         """
-        if len(told.meta) < _LOAN.size:
+        if len(lent_head.meta) < _LOAN.size:
             raise ConnectionResetError("it sent a shared memory message without the location of the data")
-        number, offset, nbytes, returned = _LOAN.unpack_from(told.meta)
+        number, offset, nbytes, returned = _LOAN.unpack_from(lent_head.meta)
         if not 0 < nbytes <= MAX_PAYLOAD or offset + nbytes > self._region.nbytes_per_rank:
             raise ConnectionResetError(
                 f"it referred to bytes {offset} to {offset + nbytes} of its shared memory, which has "
                 f"{self._region.nbytes_per_rank} bytes"
             )
         if returned:
-            self._has_back(peer, returned - 1)
+            self._on_loan_returned(peer, returned - 1)
         place = self._region.heap(self._ranks[peer]) + offset
         array = np.frombuffer(self._region.memory, np.uint8, nbytes, place)
         weakref.finalize(array, self._returns.append, (peer, incarnation, number)).atexit = False
-        return Head(
-            Kind.DATA,
-            told.sender,
-            told.incarnation,
-            told.seq,
-            told.meta[_LOAN.size :],
-            told.payload_bytes + nbytes,
-            array.data,
+        return lent_head._replace(
+            kind=Kind.DATA,
+            meta=lent_head.meta[_LOAN.size :],
+            payload_bytes=lent_head.payload_bytes + nbytes,
+            lent=array.data,
         )
 
     def _drop(self, connection: Connection, reason: str, left: bool = False, error: CommError | None = None) -> None:
@@ -212,5 +203,5 @@ class ShmEndpoint(TcpEndpoint):
         super()._on_peer_joined(peer, incarnation)
 
     def close(self, error: CommError | None = None) -> None:
-        self._give_back()
+        self._return_loans()
         super().close(error)

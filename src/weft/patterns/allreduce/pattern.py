@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
+from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
@@ -31,9 +32,6 @@ from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
 CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it
-
-if TYPE_CHECKING:
-    from weft.config import Config
 
 
 SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
@@ -277,9 +275,9 @@ class AllReduce(Pattern):
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
-            beside = running - integers + tail
+            extra_bytes = running - integers + tail
             plan = CompressionPlan(self.compress, facts)
-            nbytes = plan.bytes_sent(beside, workers, bytes_for, transport, steps, buckets)
+            nbytes = plan.bytes_sent(extra_bytes, workers, bytes_for, transport, steps, buckets)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
@@ -295,10 +293,8 @@ class AllReduce(Pattern):
         (dtype, gradients), *_ = facts.gradient_bytes.items()
         running = facts.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
-        beside = (
-            sum(b.nbytes for b in running) - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
-        )
-        nbytes = gradients + bytes_for(beside, workers)
+        extra_bytes = facts.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
+        nbytes = gradients + bytes_for(extra_bytes, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
         what = f"gradients ({dtype}) of the worker's slice (read) and the updated slice (written)"
@@ -347,10 +343,9 @@ class AllReduce(Pattern):
                 f"combine={self.combine.rule}: if the last batch of an epoch has examples for too few workers, that "
                 "step uses a zero gradient."
             )
-        if self.shared_step == "on" and config.workers == 1:
-            result.append("shared_step=on has no effect with one worker.")
-        if self.overlap == "on" and config.workers == 1:
-            result.append("overlap=on has no effect with one worker.")
+        for option in ("shared_step", "overlap"):
+            if getattr(self, option) == "on" and config.workers == 1:
+                result.append(f"{option}=on has no effect with one worker.")
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
         return result
@@ -452,14 +447,12 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         pattern = self.pattern
         if config.workers == 1:
             return {}
-        alone, after = (
-            pattern.why_not_shared(facts, config.workers, transport),
-            pattern.why_not_overlapped(facts, config, transport),
-        )
-        if alone and pattern.shared_step == "on":
-            raise unsupported_option_error("shared_step", alone, config, transport, SHARED_MEMORY_TRANSPORTS)
-        if after and pattern.overlap == "on":
-            raise unsupported_option_error("overlap", after, config, transport, OVERLAP_TRANSPORTS)
+        why_not_shared = pattern.why_not_shared(facts, config.workers, transport)
+        why_not_overlapped = pattern.why_not_overlapped(facts, config, transport)
+        if why_not_shared and pattern.shared_step == "on":
+            raise unsupported_option_error("shared_step", why_not_shared, config, transport, SHARED_MEMORY_TRANSPORTS)
+        if why_not_overlapped and pattern.overlap == "on":
+            raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
         shared = (
             f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "
             "updates one slice)"
@@ -469,6 +462,6 @@ class AllReduceResolver(OptionResolver[AllReduce]):
             "layers first)"
         )
         return {
-            "shared_step": f"off ({alone})" if alone else shared,
-            "overlap": f"off ({after})" if after else overlapped,
+            "shared_step": f"off ({why_not_shared})" if why_not_shared else shared,
+            "overlap": f"off ({why_not_overlapped})" if why_not_overlapped else overlapped,
         }

@@ -11,12 +11,12 @@ import dataclasses
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
 from weft.codecs.spec import NONE, parse
-from weft.config import PipelineChoice
+from weft.config import Config, PipelineChoice
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
@@ -54,10 +54,6 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 )
 from weft.patterns.option_checks import check_clip_norm, why_codec_not_equivalent
 from weft.plan import LinkPlan, StepPlan
-
-if TYPE_CHECKING:
-    from weft.config import Config
-
 
 DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
 

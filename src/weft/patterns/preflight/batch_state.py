@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,8 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from weft.data.partition import Indices
-from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.preflight.loss import LoadBatch, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import Location, abbreviate_names
 from weft.patterns.training.attributes.object_parts import set_child
 from weft.patterns.training.precision import full_precision
@@ -24,7 +23,7 @@ MAX_ATTRIBUTES = 20
 
 @full_precision()
 def batch_state_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location]
 ) -> str:
     """Return a warning if the task carries batch statistics between steps in a plain attribute, or "" if not.
 
@@ -32,7 +31,7 @@ def batch_state_warning(
     """
     if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
         return ""
-    chosen = np.linspace(0, examples - 1, min(examples, 2 * PROBE_EXAMPLES)).astype(np.int64)
+    chosen = spread_indices(examples, min(examples, 2 * PROBE_EXAMPLES))
     try:
         first, second = map(batch, np.array_split(chosen, 2))
         found = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])

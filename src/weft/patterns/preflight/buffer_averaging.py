@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
-from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.preflight.loss import LoadBatch, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import seed_everything
@@ -23,7 +21,7 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 @full_precision()
 def buffer_averaging_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
 ) -> str:
     """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
 
@@ -33,7 +31,7 @@ def buffer_averaging_warning(
     """
     if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
+    chosen = spread_indices(examples, 2 * HALF)
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
@@ -53,7 +51,7 @@ def buffer_averaging_warning(
 
 @full_precision()
 def microbatch_buffer_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
 ) -> str:
     """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
 
@@ -61,7 +59,7 @@ def microbatch_buffer_warning(
     """
     if examples < 2 or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
+    chosen = spread_indices(examples, 2 * HALF)
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
@@ -89,7 +87,7 @@ def without_batch_norm(model: nn.Module, running: Collection[str]) -> list[str]:
 def buffers_after(
     task: Task,
     model: nn.Module,
-    batch: Callable[[Indices], Any],
+    batch: LoadBatch,
     names: Collection[str],
     *parts: Indices,
     seed: int = 0,

@@ -6,7 +6,7 @@ its own detached value, for example, is always 1, but its gradient depends on ho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
+from weft.patterns.preflight.loss import PARTS, LoadBatch, discard_buffer_writes, preserve_model_state, spread_indices
 from weft.patterns.tolerances import base_tolerance
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
@@ -35,7 +35,7 @@ KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._Dropout
 
 @full_precision()
 def gradient_averaging_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location]
 ) -> str:
     """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
 
@@ -45,7 +45,7 @@ def gradient_averaging_warning(
     first, second = PARTS[:2]
     if examples < first + second:
         return ""
-    chosen = np.random.default_rng(0).permutation(np.linspace(0, examples - 1, first + second).astype(np.int64))
+    chosen = np.random.default_rng(0).permutation(spread_indices(examples, first + second))
     parts = chosen[:first], chosen[first:], chosen
     try:
         with preserve_model_state(model), without_compilation():
@@ -65,7 +65,7 @@ def gradient_averaging_warning(
 def gradients_average(
     task: Task,
     model: nn.Module,
-    batch: Callable[[Indices], Any],
+    batch: LoadBatch,
     parts: Sequence[Indices],
     changed: Sequence[Location],
     training: bool,

@@ -26,6 +26,8 @@ from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task, count_examples
 
+LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples
+
 PARTS = (3, 5, 8)  # part sizes, which differ so that a wrong weight is detected
 FEW = (1, 2, 3)  # part sizes for a very small dataset
 TOLERANCE = 0.01  # the tolerance, relative to the difference between two parts' losses
@@ -38,10 +40,13 @@ SUM_OF_MEANS = (
 )
 
 
+def spread_indices(examples: int, count: int) -> Indices:
+    """Return ``count`` evenly spaced indices for a probe batch, because adjacent examples may be similar."""
+    return np.linspace(0, examples - 1, count).astype(np.int64)
+
+
 @full_precision()
-def loss_weighting_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, dataset: Any = None
-) -> str:
+def loss_weighting_warning(task: Task, model: nn.Module, batch: LoadBatch, examples: int, dataset: Any = None) -> str:
     """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
 
     Weft averages gradients with these weights, so such a loss trains differently when the batch is split. Return "" if
@@ -51,7 +56,7 @@ def loss_weighting_warning(
     sizes = PARTS if examples >= sum(PARTS) else FEW
     if examples < sum(sizes):
         return ""
-    chosen = np.linspace(0, examples - 1, sum(sizes)).astype(np.int64)  # adjacent examples may be similar
+    chosen = spread_indices(examples, sum(sizes))
     mixed = np.random.default_rng(0).permutation(chosen)
     # Also try the original order, in which the parts of a length-sorted dataset differ most.
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
@@ -59,44 +64,45 @@ def loss_weighting_warning(
         # Eval mode disables dropout, and makes BatchNorm use its running statistics.
         with preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
             losses = LossProbe(task, model, batch)
-            shown = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)] or scan_weight_hints(
-                batch, examples
-            )
-            pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, shown))
+            hints = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)]
+            hints = hints or scan_weight_hints(batch, examples)
+            pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, hints))
             unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
             return next(filter(None, (losses.verdict(*each) for each in chain(trials, unlike))), "")
     except Exception:  # the task's loss need not work in eval mode
         return ""
 
 
-def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
+def rare_and_common(hints: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
     """Yield the indices of two small test batches, one with rare targets and one with common targets.
 
-    ``shown`` holds a tensor of targets or masks, and the dataset index of each of its rows. Examples with a scalar
+    ``hints`` holds a tensor of targets or masks, and the dataset index of each of its rows. Examples with a scalar
     target are grouped by its value. Other examples are grouped by their number of padding entries, taken to be those
     that equal the tensor's minimum (such as -100 or False). Nothing is yielded if there is only one group.
     """
-    tensor, places = shown
-    apart = max(1, -(-tensor.numel() // MAX_VALUES))
-    values = tensor[::apart].flatten(1) if tensor.dim() > 1 else tensor[::apart, None]
+    tensor, indices = hints
+    stride = max(1, -(-tensor.numel() // MAX_VALUES))
+    values = tensor[::stride].flatten(1) if tensor.dim() > 1 else tensor[::stride, None]
     kinds = values[:, 0] if values.shape[1] == 1 else (values == values.min()).sum(1)
     _, first, counts = np.unique(kinds.cpu().numpy(), return_index=True, return_counts=True)
     if len(first) > 1:
-        by_count = places[first[np.argsort(counts, kind="stable")] * apart]
+        by_count = indices[first[np.argsort(counts, kind="stable")] * stride]
         half = len(by_count) // 2
         yield [np.resize(by_count[:half], PARTS[0]), np.resize(by_count[half:][::-1], PARTS[1])]
 
 
-def scan_weight_hints(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
+def scan_weight_hints(batch: LoadBatch, examples: int) -> list[tuple[torch.Tensor, Indices]]:
     """Collect targets and masks by loading batches for a limited time, for datasets that do not expose them.
 
     Return (tensor, example indices) pairs. See ``weight_hints``.
     """
     until, found = time.perf_counter() + TIME_LIMIT_S, list[list[torch.Tensor]]()
-    chosen = np.linspace(0, examples - 1, min(examples, MAX_EXAMPLES)).astype(np.int64)
-    for some in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):
-        tensors = [t for t in tree_flatten(batch(some))[0] if isinstance(t, torch.Tensor)]
-        of_each = [t for t in tensors if t.dim() and len(t) == len(some) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE]
+    chosen = spread_indices(examples, min(examples, MAX_EXAMPLES))
+    for indices in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):
+        tensors = [t for t in tree_flatten(batch(indices))[0] if isinstance(t, torch.Tensor)]
+        of_each = [
+            t for t in tensors if t.dim() and len(t) == len(indices) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE
+        ]
         found.append([t for t in of_each if is_weight_hint(t)])
         if time.perf_counter() > until:
             break
@@ -108,8 +114,8 @@ def weight_hints(dataset: Any) -> list[torch.Tensor]:
     """Return the dataset's targets and masks, which may determine how much each example counts in the loss."""
     if isinstance(dataset, Subset):
         return [t[torch.as_tensor(dataset.indices)] for t in weight_hints(dataset.dataset)]
-    shown = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
-    return [tensor for each in shown if each is not None and is_weight_hint(tensor := torch.as_tensor(each))]
+    hints = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
+    return [tensor for each in hints if each is not None and is_weight_hint(tensor := torch.as_tensor(each))]
 
 
 def is_weight_hint(values: torch.Tensor) -> bool:
@@ -137,9 +143,9 @@ class ClassWeights(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def class_weight_warning(who: str) -> str:
+def class_weight_warning(task_name: str) -> str:
     return (
-        f"{who}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
+        f"{task_name}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
         "micro-batches are weighted by their number of examples. Define num_examples(self, batch) to return that sum "
         "(float(weight[targets].sum())), or divide by the number of examples: cross_entropy(..., weight=weight, "
         "reduction='sum') / len(targets)."
@@ -160,7 +166,7 @@ def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
 
 
 class LossProbe:
-    def __init__(self, task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> None:
+    def __init__(self, task: Task, model: nn.Module, batch: LoadBatch) -> None:
         self.task, self.model, self.batch = task, model, batch
         self.largest = 0.0  # the largest absolute loss so far
         self.fits = {torch.bfloat16, torch.float16}  # the dtypes that represent all losses so far exactly
@@ -173,7 +179,7 @@ class LossProbe:
         loss_eps = max((torch.finfo(dtype).eps for dtype in self.fits), default=0.0)
         return max(ROUNDING_EPS * self.model_eps, 2 * loss_eps) * self.largest
 
-    def of(self, *parts: Indices) -> tuple[float, float]:
+    def measure(self, *parts: Indices) -> tuple[float, float]:
         """Return (loss, weight) of a batch that contains all ``parts``."""
         batch = self.batch(np.concatenate(parts))
         with self.classes:
@@ -183,34 +189,34 @@ class LossProbe:
             self.fits = {dtype for dtype in self.fits if torch.tensor(loss, dtype=dtype).item() == loss}
         return loss, count_examples(self.task, batch)
 
-    def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
-        """Split the examples in ``some`` into two small test batches, and yield the indices of both.
+    def uncounted_and_counted(self, indices: Indices) -> Iterator[list[Indices]]:
+        """Split the examples in ``indices`` into two small test batches, and yield the indices of both.
 
         The first batch has examples that ``Task.num_examples`` counts as 0, and the second has the others. Adding the
         first batch to the second should not change the loss. Nothing is yielded unless both kinds are present.
         """
         if type(self.task).num_examples is Task.num_examples:
             return
-        counts = np.array([count_examples(self.task, self.batch(some[k : k + 1])) > 0 for k in range(len(some))])
+        counts = np.array([count_examples(self.task, self.batch(indices[k : k + 1])) > 0 for k in range(len(indices))])
         if counts.any() and not counts.all():
-            yield [np.resize(some[~counts], PARTS[0]), np.resize(some[counts], PARTS[1])]
+            yield [np.resize(indices[~counts], PARTS[0]), np.resize(indices[counts], PARTS[1])]
 
     def verdict(self, first: Indices, second: Indices, third: Indices) -> str:
-        who = type(self.task).__name__
-        (a, weight_a), (b, weight_b), (both, _) = self.of(first), self.of(second), self.of(first, second)
+        task_name = type(self.task).__name__
+        (a, weight_a), (b, weight_b), (both, _) = self.measure(first), self.measure(second), self.measure(first, second)
         if self.classes.used and type(self.task).num_examples is Task.num_examples:
-            return class_weight_warning(who)
+            return class_weight_warning(task_name)
         if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
             return ""
         if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(
             self.rounding, TOLERANCE * abs(a - b)
         ):
             return ""
-        if abs(self.of(first)[0] - a) > self.rounding:  # the loss is random
+        if abs(self.measure(first)[0] - a) > self.rounding:  # the loss is random
             return ""
         if abs(both - a - b) <= self.rounding and min(abs(a), abs(b)) > self.rounding:
             return (
-                f"{who}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
+                f"{task_name}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
                 "the gradient is smaller than in a single process by a factor of their number. Return a mean "
                 "(reduction='mean'), and adjust the learning rate."
             )
@@ -219,35 +225,35 @@ class LossProbe:
         share = (both - b) / (a - b)
         if abs(share - len(first) / (len(first) + len(second))) <= TOLERANCE:
             return (
-                f"{who}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
+                f"{task_name}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
                 f"examples and {weight_b:g} for {len(second)}. Workers and micro-batches are weighted by this count, "
                 "so small batches get the wrong weight. Remove num_examples."
             )
-        if not 0 < share < 1 or not self._weighted_by_something(second, third, first, b, a, share):
+        if not 0 < share < 1 or not self._is_weighted_mean(second, third, first, b, a, share):
             return (
-                f"{who}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
+                f"{task_name}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
                 "several means do. Each worker and micro-batch computes it on its own part of the global batch, so "
                 f"the result depends on their number. {SUM_OF_MEANS}. If it compares examples with each other, a "
                 "larger --batch gives each part more of them. Use --workers 1 without micro-batches to match a "
                 "single process."
             )
         return (
-            f"{who}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
+            f"{task_name}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
             f"times as much in it as another batch of {len(second)}, but num_examples gives a ratio of "
             f"{weight_a / weight_b:.3g}. Workers and micro-batches are weighted by num_examples. Define "
             "num_examples(self, batch) to return the count that the loss averages over (non-padding tokens, nodes, "
             f"or the sum of weights). {SUM_OF_MEANS}."
         )
 
-    def _weighted_by_something(
+    def _is_weighted_mean(
         self, second: Indices, third: Indices, first: Indices, b: float, a: float, share: float
     ) -> bool:
         """Return True if the loss behaves like a weighted mean over examples, whatever the weights are.
 
         The test compares the losses of three batches with the losses of each pair of them combined.
         """
-        c, _ = self.of(third)
-        with_second, with_first = self.of(second, third)[0], self.of(first, third)[0]
+        c, _ = self.measure(third)
+        with_second, with_first = self.measure(second, third)[0], self.measure(first, third)[0]
         if min(abs(b - c), abs(a - c)) <= self.rounding / TOLERANCE:
             return False
         of_second, of_first = (with_second - c) / (b - c), (with_first - c) / (a - c)
@@ -257,7 +263,7 @@ class LossProbe:
         return abs(ratio / (of_first / (1 - of_first)) - 1) <= 5 * TOLERANCE
 
 
-def min_batch_size(task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> int:
+def min_batch_size(task: Task, model: nn.Module, batch: LoadBatch) -> int:
     """Return 2 if the model's batch normalization fails on a single example, and otherwise 1."""
     try:
         with preserve_model_state(model), warnings.catch_warnings(action="ignore"):

@@ -10,8 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from weft.data.partition import Indices
-from weft.patterns.preflight.loss import ROUNDING_EPS, preserve_model_state
+from weft.patterns.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.batch_placement import tensors_in
 from weft.patterns.training.precision import full_precision
@@ -21,7 +20,7 @@ from weft.task import Task, count_examples
 PART = 4  # examples in each half of a probe batch
 
 
-def carried_data(task: Task, build: Callable[[Task], nn.Module], load: Callable[[Indices], Any], examples: int) -> str:
+def carried_data(task: Task, build: Callable[[Task], nn.Module], load: LoadBatch, examples: int) -> str:
     """Return the path of an attribute in which the loss stores something that depends on the batch, or "".
 
     Two batches each run on a new model and a shallow copy of the task, because an attribute may
@@ -37,13 +36,13 @@ def carried_data(task: Task, build: Callable[[Task], nn.Module], load: Callable[
         return attributes.changed_values()
 
     with preserve_host_rng(), torch.random.fork_rng(devices=[]):
-        chosen = np.linspace(0, examples - 1, 2 * PART).astype(np.int64)
+        chosen = spread_indices(examples, 2 * PART)
         first, second = stored_after(load(chosen[::2])), stored_after(load(chosen[1::2]))
     return next((path for path in first | second if first.get(path) != second.get(path)), "")
 
 
 @full_precision()
-def mixes_examples(task: Task, model: nn.Module, load: Callable[[Indices], Any], examples: int) -> bool:
+def mixes_examples(task: Task, model: nn.Module, load: LoadBatch, examples: int) -> bool:
     """Return True if the examples of a batch interact in the training loss, as with mixup or in-batch negatives.
 
     For a sum of per-example losses, replacing the first half of a batch has the same effect whatever the second half

@@ -155,8 +155,9 @@ def preflight(
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
     if pattern.workload.num_clients is None and config.batch < min_batch * max_workers and min_batch > 1:
         messages.append(
-            f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot normalize. "
-            f"They compute it together with a second example. Use --batch {min_batch * max_workers} or more to avoid that."
+            f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot "
+            f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "
+            "to avoid that."
         )
     momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
     cores = max(1.0, usable_cores() / config.threads)

@@ -92,7 +92,8 @@ def trial_step(
     examples = count_examples(task, batch)
     if not examples > 0:
         raise TaskError(
-            f"{name}.num_examples returned {examples:g} for each of the first batches. It must return a positive number."
+            f"{name}.num_examples returned {examples:g} for each of the first batches. "
+            "It must return a positive number."
         )
     if not torch.isfinite(loss):
         raise TaskError(
