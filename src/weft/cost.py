@@ -57,7 +57,7 @@ class StepCost(NamedTuple):
     optimizer_s: float
 
 
-class Choice(NamedTuple):
+class AlgorithmChoice(NamedTuple):
     algorithm: str
     reason: str
 
@@ -89,16 +89,18 @@ def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed
 
 
 @lru_cache(maxsize=4096)
-def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Choice:
+def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> AlgorithmChoice:
     """Return the all-reduce algorithm with the shortest predicted time on a message transport.
 
     The result depends only on the arguments, so all ranks agree and a resumed run makes the same choice.
     """
     of = UNMEASURED if speed is None else speed
-    able = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
-    seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in able}
-    first, *others = sorted(able, key=lambda a: seconds[a])
-    return Choice(first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}")
+    eligible = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
+    seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in eligible}
+    first, *others = sorted(eligible, key=lambda a: seconds[a])
+    return AlgorithmChoice(
+        first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}"
+    )
 
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:

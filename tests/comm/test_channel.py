@@ -81,7 +81,7 @@ def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[Channel, Channel]) 
 def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Channel]) -> None:
     sender, _ = ends
     sender.deadline_s = 0.1
-    sender._under_way = 1  # that no thread carries
+    sender._pending = 1  # that no thread carries
     with pytest.raises(CommError, match="after 0.1 s waiting for rank 7 in the delivery of queued messages") as raised:
         sender.flush()
     assert raised.value.ranks == (7,)

@@ -38,7 +38,7 @@ class AsyncAllReduce:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         self._dropped = False
-        self._carried_s = 0.0
+        self._background_s = 0.0
 
     def all_reduce(self, buffers: Sequence[torch.Tensor]) -> None:
         """Queue a sum over all ranks. Any error is raised by ``join``."""
@@ -54,7 +54,7 @@ class AsyncAllReduce:
         if self._thread is None:
             traffic = self.link.traffic
             self._before = (traffic.busy_s, traffic.wait_s)
-            self._carried_s = 0.0
+            self._background_s = 0.0
             self._thread = threading.Thread(target=self._run_queue, name=SECOND_THREAD, daemon=True)
             self._thread.start()
         self._queue.put(call)
@@ -69,9 +69,9 @@ class AsyncAllReduce:
             return OverlappedTime(0.0, 0.0)
         if self._error is not None:
             raise self._error
-        stood_s, traffic = time.monotonic() - begin, self.link.traffic
-        share = max(0.0, 1 - stood_s / self._carried_s) if self._carried_s else 0.0
-        return OverlappedTime(share * (traffic.busy_s - self._before[0]), share * (traffic.wait_s - self._before[1]))
+        blocked_s, traffic = time.monotonic() - begin, self.link.traffic
+        hidden = max(0.0, 1 - blocked_s / self._background_s) if self._background_s else 0.0
+        return OverlappedTime(hidden * (traffic.busy_s - self._before[0]), hidden * (traffic.wait_s - self._before[1]))
 
     def close(self) -> None:
         """Discard the queued all-reduces, and wait for the running one to finish or time out."""
@@ -96,4 +96,4 @@ class AsyncAllReduce:
                 call()
             except BaseException as error:  # re-raised in the caller's thread
                 self._error = error
-            self._carried_s += time.monotonic() - begin
+            self._background_s += time.monotonic() - begin

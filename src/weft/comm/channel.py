@@ -50,7 +50,7 @@ class Channel:
         self._queue: queue.Queue[tuple[Tag, Message] | int | None] = queue.Queue(MAX_QUEUED)
         self._arrived: dict[Tag, Message] = {}
         self._change = threading.Condition()
-        self._under_way = 0  # messages queued or announced, but not yet transferred
+        self._pending = 0  # messages queued or announced, but not yet transferred
         self._error: BaseException | None = None
         self._why: CommError | None = None
         self.on_error: Callable[[BaseException], None] | None = None  # called in the thread when it fails
@@ -74,7 +74,7 @@ class Channel:
 
     def flush(self) -> None:
         """Wait until all queued messages have been sent."""
-        self._wait(lambda: True if not self._under_way else None, "the delivery of queued messages")
+        self._wait(lambda: True if not self._pending else None, "the delivery of queued messages")
 
     def fail(self, error: BaseException) -> None:
         """Make current and future waits on this channel raise ``error``."""
@@ -88,7 +88,7 @@ class Channel:
         A peer that is waiting for a message raises the error ``why``.
         """
         self.fail(CommError("This channel is closed."))
-        self._why = why if self._under_way else None
+        self._why = why if self._pending else None
         self.link.interrupt(why)
 
     def join(self, until: float) -> None:
@@ -103,9 +103,9 @@ class Channel:
     def _begin(self, work: Any, number: int) -> None:
         self._check()
         with self._change:
-            self._under_way += number
+            self._pending += number
         if self._thread is None:
-            self._thread = threading.Thread(target=self._carry, name=SECOND_THREAD, daemon=True)
+            self._thread = threading.Thread(target=self._transfer_loop, name=SECOND_THREAD, daemon=True)
             self._thread.start()
         try:
             self._queue.put(work, timeout=self.deadline_s)
@@ -113,14 +113,14 @@ class Channel:
             raise timeout_error([self.peer], self.deadline_s, "the delivery of queued messages") from None
 
     def _wait(self, ready: Any, what: str) -> Any:
-        begin = since = time.monotonic()  # ``since`` is the time of the last progress
+        begin = progress_at = time.monotonic()  # ``progress_at`` is the time of the last progress
         with self._change:
-            under_way = self._under_way
+            pending = self._pending
             while (found := ready()) is None:
                 self._check()
-                if self._under_way != under_way:
-                    under_way, since = self._under_way, time.monotonic()
-                left = self.deadline_s - (time.monotonic() - since)
+                if self._pending != pending:
+                    pending, progress_at = self._pending, time.monotonic()
+                left = self.deadline_s - (time.monotonic() - progress_at)
                 if left <= 0:
                     raise timeout_error([self.peer], self.deadline_s, what)
                 self._change.wait(left)
@@ -132,12 +132,12 @@ class Channel:
         if self._error is not None:
             raise self._error
 
-    def _carry(self) -> None:
+    def _transfer_loop(self) -> None:
         while (work := self._queue.get()) is not None:
             for _ in range(work if isinstance(work, int) else 1):
-                self._carry_one(work)
+                self._transfer(work)
 
-    def _carry_one(self, work: tuple[Tag, Message] | int) -> None:
+    def _transfer(self, work: tuple[Tag, Message] | int) -> None:
         if self._error is not None:
             return
         try:
@@ -145,7 +145,7 @@ class Channel:
         except BaseException as error:  # re-raised in the owner's thread
             arrived, self._error = None, error
         with self._change:
-            self._under_way -= 1
+            self._pending -= 1
             if arrived is not None:
                 self._arrived[arrived[0]] = arrived[1]
             self._change.notify_all()
@@ -201,12 +201,12 @@ class NcclChannel(Channel):
         super().flush()
         self.link.traffic.bytes_sent += self._sent  # only now, because the background thread also writes to it
         self._sent = 0
-        begin = since = time.monotonic()
+        begin = progress_at = time.monotonic()
         while self._in_flight:
             self._check()
             if self._release():
-                since = time.monotonic()
-            elif time.monotonic() - since > self.deadline_s:
+                progress_at = time.monotonic()
+            elif time.monotonic() - progress_at > self.deadline_s:
                 raise timeout_error([self.peer], self.deadline_s, f"the transfer of message {self._in_flight[0][0]}")
             else:
                 time.sleep(POLL_S)
@@ -234,12 +234,12 @@ def fail_together(channels: Sequence[Channel]) -> None:
     The caller waits on one channel at a time, and would otherwise not notice an error on another until later.
     """
 
-    def tell(error: BaseException) -> None:
+    def fail_all(error: BaseException) -> None:
         for channel in channels:
             channel.fail(error)
 
     for channel in channels:
-        channel.on_error = tell
+        channel.on_error = fail_all
 
 
 def close_all(channels: Sequence[Channel], why: CommError) -> None:

@@ -30,7 +30,7 @@ MIXED_BYTES = 1 << 20  # bytes per frame in ``mix``
 BLOCK_BYTES = 512 << 10  # data is received and summed in blocks of this size, which stay in the cache
 
 
-class Run(NamedTuple):
+class Segment(NamedTuple):
     """A contiguous section of a byte buffer whose elements share one dtype. It begins at byte offset ``start``."""
 
     start: int
@@ -80,15 +80,15 @@ class RingLink(Link):
         self.traffic = Traffic()
         self._endpoint = endpoint
         self._ids = ids
-        self._others = others  # process IDs
-        self._peers = [k for k in range(world) if k != rank]  # their ranks
+        self._peer_ids = others  # process IDs
+        self._peer_ranks = [k for k in range(world) if k != rank]  # their ranks
         self._collective, self._speed = collective, speed
         self._seq = 0
-        self._now: _Call | None = None
+        self._current: _CollectiveCall | None = None
         self._error: CommError | None = None
         self._staging = _ReusableBuffer()
         self._scratch = _ReusableBuffer()
-        endpoint.on_unclaimed = self._see_unclaimed
+        endpoint.on_unclaimed = self._on_unclaimed
 
     # Collectives
 
@@ -96,19 +96,21 @@ class RingLink(Link):
         check_op(op)
         if self.world == 1:
             return
-        with self._call(f"all_reduce {op}", buffers) as call, self._staging.staged(buffers) as (stream, runs):
+        with self._call(f"all_reduce {op}", buffers) as call, self._staging.staged(buffers) as (stream, segments):
             algorithm = self.algorithm_for(len(stream))
             if algorithm == "direct":
-                self._all_reduce_direct(call, stream, runs, op)
+                self._all_reduce_direct(call, stream, segments, op)
             else:
                 steps = SCHEDULES[algorithm](self.rank, self.world, len(stream))
-                self._follow(call, steps, stream, runs, op)
+                self._run_schedule(call, steps, stream, segments, op)
 
     def algorithm_for(self, nbytes: int) -> str:
         """Return the name of the algorithm used to all-reduce ``nbytes``."""
         return choose(nbytes, self.world, self._speed).algorithm if self._collective == AUTO else self._collective
 
-    def _follow(self, call: _Call, steps: Iterable[Step], stream: memoryview, runs: Sequence[Run], op: Op) -> None:
+    def _run_schedule(
+        self, call: _CollectiveCall, steps: Iterable[Step], stream: memoryview, segments: Sequence[Segment], op: Op
+    ) -> None:
         for step in steps:
             sends = {} if step.to == NO_RANK else {step.to: [stream[slice(*step.gives)]]}
             if step.source == NO_RANK:
@@ -127,21 +129,28 @@ class RingLink(Link):
                 index: int, parts: list[Span] = parts, scratch: Tensor = scratch, first: bool = theirs_first
             ) -> None:
                 start, length = parts[index]
-                _combine_bytes(op, runs, start, scratch[:length], first)
+                _combine_bytes(op, segments, start, scratch[:length], first)
 
             receives = {step.source: call.expect([block[:length] for _, length in parts])}
             self._step(call, sends, receives, None if step.overlaps else add)
             if step.overlaps and parts:  # data in flight must not change, so add only after it is sent
                 add(0)
 
-    def _all_reduce_direct(self, call: _Call, stream: memoryview, runs: Sequence[Run], op: Op) -> None:
+    def _all_reduce_direct(
+        self, call: _CollectiveCall, stream: memoryview, segments: Sequence[Segment], op: Op
+    ) -> None:
         stride = math.ceil(len(stream) / ALIGN) * ALIGN
         scratch, view = self._scratch.bytes(self.world * stride)
         rows = {k: slice(k * stride, k * stride + len(stream)) for k in range(self.world)}
         view[rows[self.rank]] = stream
-        self._step(call, {k: [stream] for k in self._peers}, {k: call.expect([view[rows[k]]]) for k in self._peers})
+        self._step(
+            call, {k: [stream] for k in self._peer_ranks}, {k: call.expect([view[rows[k]]]) for k in self._peer_ranks}
+        )
         first = scratch[rows[0]]
-        total = [Run(run.start, first[run.start : run.end].view(run.tensor.dtype)) for run in runs]
+        total = [
+            Segment(segment.start, first[segment.start : segment.end].view(segment.tensor.dtype))
+            for segment in segments
+        ]
         for k in range(1, self.world):
             _combine_bytes(op, total, 0, scratch[rows[k]])
         stream[:] = view[rows[0]]
@@ -159,11 +168,11 @@ class RingLink(Link):
         staged = [b if b.is_cpu and b.is_contiguous() else b.detach().cpu().contiguous() for b in buffers]
         with self._call("mix", buffers) as call:
             for pieces in _frames(staged):
-                came = {k: [torch.empty_like(piece) for piece in pieces] for k in takes if k != self.rank}
-                receives = {k: call.expect([as_bytes(piece) for piece in theirs]) for k, theirs in came.items()}
+                received = {k: [torch.empty_like(piece) for piece in pieces] for k in takes if k != self.rank}
+                receives = {k: call.expect([as_bytes(piece) for piece in theirs]) for k, theirs in received.items()}
                 self._step(call, {k: [as_bytes(piece) for piece in pieces] for k in gives}, receives)
                 for n, piece in enumerate(pieces):
-                    _add_up(piece, {k: theirs[n] for k, theirs in came.items()} | {self.rank: piece}, takes)
+                    _weighted_sum(piece, {k: theirs[n] for k, theirs in received.items()} | {self.rank: piece}, takes)
         for buffer, mixed in zip(buffers, staged, strict=True):
             if mixed is not buffer:
                 buffer.detach().copy_(mixed)
@@ -175,11 +184,11 @@ class RingLink(Link):
         if self.world == 1:
             return super().collect(tensor, takes, gives)
         mine = tensor.detach().cpu().contiguous()
-        came = {k: mine.clone() if k == self.rank else torch.empty_like(mine) for k in sorted(takes)}
+        received = {k: mine.clone() if k == self.rank else torch.empty_like(mine) for k in sorted(takes)}
         with self._call("collect", [mine]) as call:
-            receives = {k: call.expect([as_bytes(t)]) for k, t in came.items() if k != self.rank}
+            receives = {k: call.expect([as_bytes(t)]) for k, t in received.items() if k != self.rank}
             self._step(call, {k: [as_bytes(mine)] for k in gives}, receives)
-        return {k: t.to(tensor.device) for k, t in came.items()}
+        return {k: t.to(tensor.device) for k, t in received.items()}
 
     def all_gather(self, tensor: Tensor) -> list[Tensor]:
         """Gather every rank's tensor by sending this rank's tensor directly to all the others."""
@@ -187,7 +196,7 @@ class RingLink(Link):
         gathered = {self._ids[self.rank]: tensor.detach().clone()}
         with self._call("all_gather", [tensor], ragged=True) as call:
             place = call.expect_any_length(tensor.dtype, gathered)
-            self._step(call, {k: [as_bytes(mine)] for k in self._peers}, dict.fromkeys(self._peers, place))
+            self._step(call, {k: [as_bytes(mine)] for k in self._peer_ranks}, dict.fromkeys(self._peer_ranks, place))
         return [gathered[k].to(tensor.device) for k in self._ids]
 
     def send(self, tensor: Tensor) -> None:
@@ -197,18 +206,18 @@ class RingLink(Link):
         """
         self._check_two()
         with self._call(f"message of rank {self.rank}", [tensor], ragged=True) as call:
-            self._endpoint.look(self._others, call)
+            self._endpoint.look(self._peer_ids, call)
             self._step(call, {1 - self.rank: [as_bytes(tensor)]}, {})
 
     def receive(self) -> Tensor:
         import torch
 
         self._check_two()
-        came: dict[int, Tensor] = {}
+        received: dict[int, Tensor] = {}
         nothing = torch.empty(0, dtype=torch.uint8)
         with self._call(f"message of rank {1 - self.rank}", [nothing], ragged=True) as call:
-            self._step(call, {}, {1 - self.rank: call.expect_any_length(torch.uint8, came)})
-        (message,) = came.values()
+            self._step(call, {}, {1 - self.rank: call.expect_any_length(torch.uint8, received)})
+        (message,) = received.values()
         return message
 
     def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
@@ -217,8 +226,8 @@ class RingLink(Link):
             return
         with self._call("all_gather_into", [mine]) as call:
             whole[self.rank].copy_(mine)
-            receives = {k: call.expect([as_bytes(whole[k])]) for k in self._peers}
-            self._step(call, {k: [as_bytes(mine.detach())] for k in self._peers}, receives)
+            receives = {k: call.expect([as_bytes(whole[k])]) for k in self._peer_ranks}
+            self._step(call, {k: [as_bytes(mine.detach())] for k in self._peer_ranks}, receives)
 
     def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
         """Reduce-scatter by sending each row of ``given`` directly to the rank that sums that row."""
@@ -230,12 +239,14 @@ class RingLink(Link):
                 total, rows = mine.detach()[part], given.detach()[:, part]
                 stride = math.ceil(total.nbytes / ALIGN) * ALIGN
                 scratch, view = self._scratch.bytes(self.world * stride)
-                places = {k: slice(k * stride, k * stride + total.nbytes) for k in self._peers}
-                sends = {k: [as_bytes(rows[k])] for k in self._peers}
-                self._step(call, sends, {k: call.expect([view[places[k]]]) for k in self._peers})
-                came = [rows[k] if k == self.rank else scratch[places[k]].view(total.dtype) for k in range(self.world)]
-                reduce_into("sum", came[0], came[1], total)
-                for each in came[2:]:
+                places = {k: slice(k * stride, k * stride + total.nbytes) for k in self._peer_ranks}
+                sends = {k: [as_bytes(rows[k])] for k in self._peer_ranks}
+                self._step(call, sends, {k: call.expect([view[places[k]]]) for k in self._peer_ranks})
+                received = [
+                    rows[k] if k == self.rank else scratch[places[k]].view(total.dtype) for k in range(self.world)
+                ]
+                reduce_into("sum", received[0], received[1], total)
+                for each in received[2:]:
                     reduce_into("sum", total, each, total)
 
     def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
@@ -245,12 +256,12 @@ class RingLink(Link):
         """
         self._check_root(root)
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
-            parent, children = root, self._peers if self.rank == root else []
+            parent, children = root, self._peer_ranks if self.rank == root else []
             if self._broadcast_by(len(stream)) == "tree":
                 parent, children = broadcast_tree(self.rank, self.world, root)
             begin = time.monotonic()
-            receives = {k: self._receive(k, call.expect([stream] if k == parent else [])) for k in self._peers}
-            sending = self._send(call, {k: [] for k in self._peers if k not in children})
+            receives = {k: self._receive(k, call.expect([stream] if k == parent else [])) for k in self._peer_ranks}
+            sending = self._send(call, {k: [] for k in self._peer_ranks if k not in children})
             if self.rank != root:
                 self._wait(call, [receives.pop(parent)], [], begin)
             for child in children:  # sequentially, starting with the largest subtree
@@ -285,7 +296,7 @@ class RingLink(Link):
     # Helpers
 
     @contextmanager
-    def _call(self, op: str, tensors: Sequence[Tensor], ragged: bool = False) -> Iterator[_Call]:
+    def _call(self, op: str, tensors: Sequence[Tensor], ragged: bool = False) -> Iterator[_CollectiveCall]:
         """Track one collective call. If the call fails, close the link and notify the other ranks."""
         if self._error is not None:
             raise self._error
@@ -294,24 +305,24 @@ class RingLink(Link):
         op = self.purpose or op
         shapes, dtypes = tuple(tuple(t.shape) for t in tensors), tuple(str(t.dtype)[6:] for t in tensors)
         meta = Meta(op, shapes, dtypes, tag=call_site())
-        self._now = _Call(self._ids[self.rank], self._seq, meta, begin + self.deadline_s, ragged)
+        self._current = _CollectiveCall(self._ids[self.rank], self._seq, meta, begin + self.deadline_s, ragged)
         self.traffic.call(self._seq, meta)
         try:
-            yield self._now
+            yield self._current
             self.traffic.call(self._seq, None)
         except BaseException as error:
             # Any exception may leave frames half sent, so the link cannot be used again.
             self.fail(
-                error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}.", (self._now.rank,))
+                error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}.", (self._current.rank,))
             )
             raise
         finally:
-            self._now = None
+            self._current = None
             self.traffic.busy_s += time.monotonic() - begin - (self.traffic.wait_s - waited)
 
     def _step(
         self,
-        call: _Call,
+        call: _CollectiveCall,
         sends: dict[int, list[memoryview]],
         receives: dict[int, Place],
         filled: Callable[[int], None] | None = None,
@@ -324,27 +335,27 @@ class RingLink(Link):
     def _receive(self, rank: int, place: Place, filled: Callable[[int], None] | None = None) -> Receiving:
         return self._endpoint.irecv(self._ids[rank], place, filled)
 
-    def _send(self, call: _Call, sends: dict[int, list[memoryview]]) -> list[Sending]:
+    def _send(self, call: _CollectiveCall, sends: dict[int, list[memoryview]]) -> list[Sending]:
         self.traffic.messages += len(sends)
         self.traffic.bytes_sent += sum(len(view) for views in sends.values() for view in views)
         return [self._endpoint.isend(self._ids[k], call.seq, call.encoded, views) for k, views in sends.items()]
 
-    def _wait(self, call: _Call, receiving: list[Receiving], sending: list[Sending], begin: float) -> None:
+    def _wait(self, call: _CollectiveCall, receiving: list[Receiving], sending: list[Sending], begin: float) -> None:
         """Wait for the transfers to finish. The time until the last frame begins to arrive is recorded as idle time."""
-        self._endpoint.wait([*receiving, *sending], call.until, watch=self._others, doing=call)
-        came = max((r.began for r in receiving), default=begin)
-        self.traffic.waited(begin, max(begin, came))
+        self._endpoint.wait([*receiving, *sending], call.until, watch=self._peer_ids, doing=call)
+        arrived_at = max((r.began for r in receiving), default=begin)
+        self.traffic.waited(begin, max(begin, arrived_at))
 
-    def _see_unclaimed(self, peer: int, head: Head) -> None:
+    def _on_unclaimed(self, peer: int, head: Head) -> None:
         """Check a frame that arrived before a receive was posted, and raise Mismatch if it is from a different call.
 
         Without this check, mismatched calls could deadlock: the sender waits for this rank, which waits for a third.
         """
-        if self._now is not None and head.seq == self._now.seq:
-            self._now.check(head)
+        if self._current is not None and head.seq == self._current.seq:
+            self._current.check(head)
 
 
-class _Call:
+class _CollectiveCall:
     """One collective call on this rank, with its sequence number, metadata and expiry time."""
 
     def __init__(self, rank: int, seq: int, meta: Meta, until: float, ragged: bool) -> None:
@@ -392,9 +403,9 @@ class _Call:
         their = decode_meta(head.meta)
         if head.seq != self.seq or self._compared(their) != self._compared(self.meta):
             raise Mismatch(
-                f"The ranks made different collective calls: {_said(self.rank, self.meta, self.seq)}, but "
-                f"{_said(head.sender, their, head.seq)}. Each rank must make the same calls in the same order, with "
-                "the same shapes and dtypes.",
+                f"The ranks made different collective calls: {_describe(self.rank, self.meta, self.seq)}, but "
+                f"{_describe(head.sender, their, head.seq)}. Each rank must make the same calls in the same order, "
+                "with the same shapes and dtypes.",
                 tuple(sorted((self.rank, head.sender))),
             )
         return their
@@ -405,7 +416,7 @@ class _Call:
         return meta.op, meta.dtypes, shapes
 
 
-def _said(rank: int, meta: Meta, seq: int) -> str:
+def _describe(rank: int, meta: Meta, seq: int) -> str:
     return f"rank {rank} called {meta} at {meta.tag} (call number {seq})"
 
 
@@ -427,7 +438,7 @@ def _frames(buffers: Sequence[Tensor]) -> Iterator[list[Tensor]]:
         yield frame
 
 
-def _add_up(total: Tensor, values: Mapping[int, Tensor], weights: Mapping[int, float]) -> None:
+def _weighted_sum(total: Tensor, values: Mapping[int, Tensor], weights: Mapping[int, float]) -> None:
     """Write the weighted sum of ``values`` to ``total``, adding in rank order. ``total`` may be one of the values."""
     import torch
 
@@ -453,30 +464,30 @@ class _ReusableBuffer:
         return part, as_bytes(part)
 
     @contextmanager
-    def staged(self, buffers: Sequence[Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
+    def staged(self, buffers: Sequence[Tensor]) -> Iterator[tuple[memoryview, list[Segment]]]:
         """Pack ``buffers`` into one byte buffer for the duration of the block, and copy the data back on exit.
 
-        Yields a view of the bytes, and one ``Run`` for each dtype. A single contiguous CPU tensor is used without
+        Yields a view of the bytes, and one ``Segment`` for each dtype. A single contiguous CPU tensor is used without
         copying.
         """
         tensors = [b.detach() for b in buffers if b.numel()]
         if len(tensors) == 1 and tensors[0].is_contiguous() and tensors[0].device.type == "cpu":
             flat = tensors[0].view(-1)
-            yield as_bytes(flat), [Run(0, flat)]
+            yield as_bytes(flat), [Segment(0, flat)]
             return
         tensors.sort(key=lambda t: (-t.element_size(), str(t.dtype)))  # widest dtype first, to keep all aligned
         staging, view = self.bytes(sum(t.nbytes for t in tensors))
-        runs: list[Run] = []
+        segments: list[Segment] = []
         parts: list[Tensor] = []
         start = 0
         for dtype, group in groupby(tensors, key=lambda t: t.dtype):
-            run_start = start
+            segment_start = start
             for tensor in group:
                 part = staging[start : start + tensor.nbytes].view(dtype).view(tensor.shape)
                 parts.append(part.copy_(tensor))
                 start += tensor.nbytes
-            runs.append(Run(run_start, staging[run_start:start].view(dtype)))
-        yield view, runs
+            segments.append(Segment(segment_start, staging[segment_start:start].view(dtype)))
+        yield view, segments
         for tensor, part in zip(tensors, parts, strict=True):
             tensor.copy_(part)
 
@@ -503,16 +514,16 @@ def reduce_into(op: Op, first: Tensor, second: Tensor, out: Tensor) -> None:
     reduce(first, second, out=out)
 
 
-def _combine_bytes(op: Op, runs: Sequence[Run], start: int, block: Tensor, theirs_first: bool = False) -> None:
-    """Reduce the received bytes ``block`` into the local tensors ``runs``, in place.
+def _combine_bytes(op: Op, segments: Sequence[Segment], start: int, block: Tensor, theirs_first: bool = False) -> None:
+    """Reduce the received bytes ``block`` into the local tensors ``segments``, in place.
 
     ``start`` is the byte offset in the packed buffer to which ``block`` corresponds.
     """
-    for run in runs:
-        lo, hi = max(start, run.start), min(start + block.numel(), run.end)
+    for segment in segments:
+        lo, hi = max(start, segment.start), min(start + block.numel(), segment.end)
         if lo < hi:
-            size = run.tensor.element_size()
-            mine = run.tensor[(lo - run.start) // size : (hi - run.start) // size]
+            size = segment.tensor.element_size()
+            mine = segment.tensor[(lo - segment.start) // size : (hi - segment.start) // size]
             theirs = block[lo - start : hi - start].view(mine.dtype)
             operands = (theirs, mine) if theirs_first else (mine, theirs)
             reduce_into(op, *operands, out=mine)

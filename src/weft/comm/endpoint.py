@@ -504,7 +504,7 @@ class Endpoint(ABC):
         receiving.begin(head)
         return receiving
 
-    def _answer(self, peer: int, head: Head) -> None:
+    def _on_heartbeat(self, peer: int, head: Head) -> None:
         """Handle a PING or PONG frame. A PING is answered with a heartbeat."""
         if head.kind is Kind.PING and self._num_queued(peer) < MAX_QUEUED:
             self._send(peer, self._control(Kind.PONG), ())
@@ -527,7 +527,7 @@ def ping_after_s(timeout_s: float) -> float:
     return min(1.0, timeout_s / 4)
 
 
-def error_in(goodbye: Head) -> CommError | None:
+def decode_goodbye(goodbye: Head) -> CommError | None:
     if not goodbye.meta:
         return None
     try:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
-from weft.comm.endpoint import MAX_QUEUED, Endpoint, Lost, Sending, error_in
+from weft.comm.endpoint import MAX_QUEUED, Endpoint, Lost, Sending, decode_goodbye
 from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
 from weft.errors import CommError, DeadlineExceeded, PeerLost
@@ -43,8 +43,8 @@ class InprocEndpoint(Endpoint):
     def __init__(self, member: int, baton: Baton | None, deadline_s: float) -> None:
         super().__init__(member, deadline_s=deadline_s)
         self._baton = baton
-        self._news = threading.Condition()
-        self._has_news = False
+        self._wakeup = threading.Condition()
+        self._is_woken = False
         self._senders: set[int] = set()  # peers whose inbox may be non-empty, to avoid scanning hundreds
         self._closed = False
         self._others: dict[int, InprocEndpoint] = {}
@@ -75,7 +75,7 @@ class InprocEndpoint(Endpoint):
 
     def _put(self, head: Head, payload: bytes) -> None:
         """Add a frame to this endpoint's inbox. This runs in the sender's thread."""
-        with self._news:
+        with self._wakeup:
             self._inbox[head.sender].append((head, payload))
             self._senders.add(head.sender)
             self._wake()
@@ -87,20 +87,20 @@ class InprocEndpoint(Endpoint):
             self._others[peer]._heard[self.member] = now
 
     def _wake(self) -> None:
-        with self._news:
-            self._has_news = True
-            self._news.notify()
+        with self._wakeup:
+            self._is_woken = True
+            self._wakeup.notify()
 
     def _progress(self, timeout_s: float) -> None:
-        with self._news:
-            self._has_news = False
+        with self._wakeup:
+            self._is_woken = False
             self._senders = {peer for peer in self._senders if self._inbox[peer] and peer not in self._lost}
             senders = sorted(self._senders)
         delivered = [self._deliver(peer) for peer in senders]
         if any(delivered):
             return
-        with self._baton_released(), self._news:
-            self._news.wait_for(lambda: self._has_news, timeout_s)
+        with self._baton_released(), self._wakeup:
+            self._wakeup.wait_for(lambda: self._is_woken, timeout_s)
 
     @contextmanager
     def _baton_released(self) -> Iterator[None]:
@@ -129,9 +129,9 @@ class InprocEndpoint(Endpoint):
             inbox.popleft()
             self._heard[peer] = time.monotonic()
             if head.kind is Kind.GOODBYE:
-                self._on_peer_lost(Lost(peer, head.incarnation, "it closed its link", True, error_in(head)))
+                self._on_peer_lost(Lost(peer, head.incarnation, "it closed its link", True, decode_goodbye(head)))
             else:
-                self._answer(peer, head)
+                self._on_heartbeat(peer, head)
             return True
         by_name = bool(self._posted.get(peer))
         try:

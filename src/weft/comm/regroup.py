@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 CALL, FORM = "calls all together", "forms a group"
 PLACE_BITS = 32  # low bits of a sequence number, for the position within a group; 0 marks CALL and FORM
 POSTED = (1 << PLACE_BITS) - 1  # the position of all frames that are not part of a collective
-LOOK_S = 0.05
-MEET_S = 1.0  # how long to wait for a process that another one has announced
+POLL_S = 0.05
+CONNECT_S = 1.0  # how long to wait for a process that another one has announced
 
 
 class PeerGroup(NamedTuple):
@@ -73,7 +73,7 @@ class GroupLink(RingLink):
     def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         with self._exchanging():
             self._fetches = like
-            self._endpoint.look(self._others, "a check for messages")
+            self._endpoint.look(self._peer_ids, "a check for messages")
             if wait_s and not any(receiving.done for receiving, _ in self._arriving):
                 begin = time.monotonic()
                 self._endpoint.serve(wait_s)
@@ -109,32 +109,32 @@ class GroupLink(RingLink):
 
     def _receive(self, rank: int, place: Place, filled: Any = None) -> Receiving:
         def of_this_group(head: Head) -> Any:
-            if calls(head) or number_of(head) != self.group.number:
-                raise self._called(head.sender)
+            if is_rendezvous(head) or group_number(head) != self.group.number:
+                raise self._regroup_error(head.sender)
             return place(head)
 
         return super()._receive(rank, of_this_group, filled)
 
-    def _see_unclaimed(self, peer: int, head: Head) -> None:
-        if calls(head):
-            raise self._called(peer)
-        if number_of(head) != self.group.number or peer not in self.group.members:
+    def _on_unclaimed(self, peer: int, head: Head) -> None:
+        if is_rendezvous(head):
+            raise self._regroup_error(peer)
+        if group_number(head) != self.group.number or peer not in self.group.members:
             self._endpoint.irecv(peer, allocate)  # discard a stale frame from an earlier group
         elif head.seq != self._posted_seq:
-            super()._see_unclaimed(peer, head)
+            super()._on_unclaimed(peer, head)
         elif self._fetches is not None:
             self._take_posted(peer, head, self._fetches)
 
-    def _called(self, peer: int) -> PeerLost:
+    def _regroup_error(self, peer: int) -> PeerLost:
         return PeerLost(f"Process {peer} requested a new group.", (peer,))
 
 
-def number_of(head: Head) -> int:
+def group_number(head: Head) -> int:
     """Return the number of the group that the frame was sent in or refers to."""
     return head.seq >> PLACE_BITS
 
 
-def calls(head: Head) -> bool:
+def is_rendezvous(head: Head) -> bool:
     """Return True if the frame is a rendezvous message (CALL or FORM)."""
     return not head.seq & ((1 << PLACE_BITS) - 1)
 
@@ -169,24 +169,24 @@ class _Rendezvous:
         self.endpoint, self.patience_s = endpoint, patience_s
         self.own = last.members if last is not None else ()
         self.proposed: PeerGroup | None = None
-        self.dialled: dict[int, float] = {}  # peers being dialed, and when to stop waiting for each
+        self.dialed: dict[int, float] = {}  # peers being dialed, and when to stop waiting for each
         self._call((last.number if last is not None else 0) + 1)
 
     def _call(self, number: int) -> None:
         """Reset the state to begin the rendezvous for group ``number``."""
         self.number = number
         self.heard: dict[int, tuple[int, ...]] = {self.endpoint.member: self.own}  # each caller's previous group
-        self.told = set[int]()
+        self.notified = set[int]()
         self.proposed = None
         self.until = time.monotonic() + self.patience_s
 
     def form(self) -> PeerGroup:
         endpoint = self.endpoint
         endpoint.withdraw()
-        endpoint.on_unclaimed = self._see
+        endpoint.on_unclaimed = self._on_unclaimed
         give_up = time.monotonic() + 5 * self.patience_s
         while (formed := self._formed()) is None:
-            endpoint.serve(LOOK_S)
+            endpoint.serve(POLL_S)
             if time.monotonic() > give_up:
                 raise DeadlineExceeded(
                     f"The rendezvous after a process left or joined timed out after {5 * self.patience_s:g} s. The "
@@ -204,15 +204,15 @@ class _Rendezvous:
         """
         lost = {event.peer for event in self.endpoint.take_events() if isinstance(event, Lost)}
         waits_in_vain = self.proposed is not None and not self._all_proposed_called() and time.monotonic() > self.until
-        if lost & self.told or waits_in_vain:
+        if lost & self.notified or waits_in_vain:
             self._call(self.number + 1)
         there = {*self.endpoint.peers, self.endpoint.member}
-        for peer in there - self.told - {self.endpoint.member}:
+        for peer in there - self.notified - {self.endpoint.member}:
             self._send(peer, CALL, self.own)
-        self.told = there
+        self.notified = there
         self.heard = {member: last for member, last in self.heard.items() if member in there}
-        self.dialled = {peer: at for peer, at in self.dialled.items() if peer not in there and time.monotonic() < at}
-        is_complete = (self.heard.keys() == there and not self.dialled) or time.monotonic() > self.until
+        self.dialed = {peer: at for peer, at in self.dialed.items() if peer not in there and time.monotonic() < at}
+        is_complete = (self.heard.keys() == there and not self.dialed) or time.monotonic() > self.until
         if min(self.heard) == self.endpoint.member and is_complete:
             members = in_order(self.heard)
             for peer in self.endpoint.peers:
@@ -224,20 +224,20 @@ class _Rendezvous:
         return self.proposed is not None and set(self.proposed.members) <= self.heard.keys()
 
     def _send(self, peer: int, what: str, members: tuple[int, ...]) -> None:
-        told = RendezvousMessage(members, dict(self.endpoint.addresses))
+        message = RendezvousMessage(members, dict(self.endpoint.addresses))
         try:
-            meta = Meta(what, tag=msgspec.json.encode(told).decode()).encode()
+            meta = Meta(what, tag=msgspec.json.encode(message).decode()).encode()
             self.endpoint.isend(peer, self.number << PLACE_BITS, meta)
         except PeerLost:  # the peer has already disconnected
             pass
 
-    def _see(self, peer: int, head: Head) -> None:
+    def _on_unclaimed(self, peer: int, head: Head) -> None:
         """Handle a frame that no receive has claimed."""
-        number = number_of(head)
-        if not calls(head) and number >= self.number:
+        number = group_number(head)
+        if not is_rendezvous(head) and number >= self.number:
             return  # leave it for the link of the group being formed
         self.endpoint.irecv(peer, allocate)
-        if not calls(head):
+        if not is_rendezvous(head):
             return  # a stale frame of an earlier group
         meta = decode_meta(head.meta)
         members, there = msgspec.json.decode(meta.tag, type=RendezvousMessage)
@@ -250,7 +250,7 @@ class _Rendezvous:
             self.heard[peer] = members
         elif self.endpoint.member in members:
             self.proposed = PeerGroup(number, members)
-            self.until = time.monotonic() + min(MEET_S, self.patience_s)
+            self.until = time.monotonic() + min(CONNECT_S, self.patience_s)
         else:  # the group was formed without this process
             self._call(number + 1)
 
@@ -263,7 +263,7 @@ class _Rendezvous:
         joined = self.endpoint.learn(there)
         if unknown := {peer for peer in joined if peer > self.endpoint.member} - {*self.endpoint.peers}:
             for peer in unknown - self.endpoint.reach(unknown):
-                self.dialled.setdefault(peer, time.monotonic() + MEET_S)
+                self.dialed.setdefault(peer, time.monotonic() + CONNECT_S)
 
 
 def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
@@ -273,10 +273,10 @@ def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
     """
     # Groups that differ only in lost processes count as one, so that rank 0 keeps its rank.
     heard = {member: tuple(each for each in last if each in heard) for member, last in heard.items()}
-    come = Counter(heard.values())
+    group_sizes = Counter(heard.values())
 
     def place(member: int) -> tuple[Any, ...]:
         last = heard[member]
-        return not last, -come[last], last, last.index(member) if member in last else member
+        return not last, -group_sizes[last], last, last.index(member) if member in last else member
 
     return tuple(sorted(heard, key=place))

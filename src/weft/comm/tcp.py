@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from weft.comm import framing
-from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, error_in
+from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, decode_goodbye
 from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
 from weft.comm.tcp_connection import Connection, Queued, flush, is_from, reset_on_invalid_data
@@ -141,9 +141,9 @@ class TcpEndpoint(Endpoint):
 
     def _join(self, addresses: Mapping[int, Address], rejoin: bool) -> None:
         until = time.monotonic() + self.deadline_s
-        dialled = set(self._members) if rejoin else {p for p in self._members if p > self.member}
-        absent = {peer for peer in sorted(dialled) if not self._dial(peer, addresses[peer], until, patient=not rejoin)}
-        expected = dialled - absent if rejoin else self._members
+        dialed = set(self._members) if rejoin else {p for p in self._members if p > self.member}
+        absent = {peer for peer in sorted(dialed) if not self._dial(peer, addresses[peer], until, patient=not rejoin)}
+        expected = dialed - absent if rejoin else self._members
         while missing := sorted(expected - self._connected.keys()):
             left = until - time.monotonic()
             if left <= 0:
@@ -159,11 +159,11 @@ class TcpEndpoint(Endpoint):
     def reach(self, peers: Iterable[int], wait_s: float = 0.0) -> set[int]:
         until = time.monotonic() + (wait_s or self.deadline_s)
         wanted = set(peers) - {self.member}
-        for peer in wanted - self._connected.keys() - self._dialled:
+        for peer in wanted - self._connected.keys() - self._dialed:
             self._dial(peer, self._addresses[peer], until, patient=False)
-        while wait_s and wanted & self._dialled and (left := until - time.monotonic()) > 0:
+        while wait_s and wanted & self._dialed and (left := until - time.monotonic()) > 0:
             self._progress(left)
-        return wanted - self._connected.keys() - (set() if wait_s else self._dialled)
+        return wanted - self._connected.keys() - (set() if wait_s else self._dialed)
 
     @property
     def addresses(self) -> Mapping[int, Address]:
@@ -175,7 +175,7 @@ class TcpEndpoint(Endpoint):
         return {member for member in addresses if member >= self._open_from}
 
     @property
-    def _dialled(self) -> set[int | None]:
+    def _dialed(self) -> set[int | None]:
         """The peers to which this process has opened a connection, but whose handshake has not arrived yet."""
         return {connection.expected for connection in self._unidentified}
 
@@ -334,12 +334,12 @@ class TcpEndpoint(Endpoint):
             raise ConnectionResetError(f"unexpected {head.kind.name} of {head.payload_bytes} bytes")
         connection.reader.place(())
         if peer is None:
-            self._meet(connection, head)
+            self._handshake(connection, head)
         elif head.kind in (Kind.PING, Kind.PONG):
-            self._answer(peer, head)
+            self._on_heartbeat(peer, head)
         elif head.kind is Kind.GOODBYE:
             with reset_on_invalid_data():
-                error = error_in(head)
+                error = decode_goodbye(head)
             self._drop(connection, "it closed its link", left=True, error=error)
         else:
             raise ConnectionResetError(f"unexpected {head.kind.name}")
@@ -358,7 +358,7 @@ class TcpEndpoint(Endpoint):
                 raise
             raise ConnectionResetError(f"its frame was rejected: {refusal}") from refusal
 
-    def _meet(self, connection: Connection, hello: Head) -> None:
+    def _handshake(self, connection: Connection, hello: Head) -> None:
         """Complete the handshake of a new connection. Reject unknown peers and processes that have been replaced."""
         peer = hello.sender
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)

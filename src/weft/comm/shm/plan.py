@@ -155,18 +155,18 @@ def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> Cache
     def call(parity: int) -> CachedCall:
         plan = make_plan(region, rank, "all_reduce", op, [place], parity)
         (only,) = plan.rounds
-        told = [(control + ARRIVED, control + SIGNATURE + parity) for control in controls]
-        _, my_signature = told.pop(rank)
+        others = [(control + ARRIVED, control + SIGNATURE + parity) for control in controls]
+        _, my_signature = others.pop(rank)
         if not only.second_sync:
             slot, into = region.slot(rank, parity), arrays.view(region.memory, heap, shape.numel())
             stage, home = memory[slot : slot + nbytes], memory[heap : heap + nbytes]
             work = [combining(block._replace(mine=into)) for block in only.blocks]  # the slots hold the inputs
-            return CachedCall(plan, plan.signature, my_signature, stage, home, told, work, False)
+            return CachedCall(plan, plan.signature, my_signature, stage, home, others, work, False)
         work = []
         for block in only.blocks:
             work.append(combining(block))
             work += [functools.partial(block.copy, other, block.mine) for other in block.theirs]
-        return CachedCall(plan, plan.signature, my_signature, memory[:0], memory[:0], told, work, True)
+        return CachedCall(plan, plan.signature, my_signature, memory[:0], memory[:0], others, work, True)
 
     return call(0), call(1)
 

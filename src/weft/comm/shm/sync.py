@@ -36,7 +36,7 @@ from weft.machine.resource_limits import usable_cores
 SPINS = 2000  # polls of a counter (about 60 us) before yielding the core
 YIELD_S = 2e-3  # how long to call sched_yield before sleeping
 NAP_S, NAP_PART, MAX_NAP_S = 50e-6, 1 / 16, 1e-3  # each sleep is a fraction of the time waited so far
-TELL_S = 1.0  # timeout for all ranks to report their call sites after a mismatch
+REPORT_S = 1.0  # timeout for all ranks to report their call sites after a mismatch
 
 
 class RankSync:
@@ -71,7 +71,7 @@ class RankSync:
         """Make later waits time out ``limit_s`` seconds after ``since``, which is a ``perf_counter`` timestamp."""
         self._limit_s, self._deadline = limit_s, since + limit_s
 
-    def meet(self) -> None:
+    def begin_call(self) -> None:
         """Wait for all ranks to enter the current call, and raise Mismatch if any rank is making a different call."""
         plan, words, parity = self.now, self._words, self.calls & 1
         if self.published_calls[parity] is not plan:
@@ -110,16 +110,16 @@ class RankSync:
             if words[counter] >= target:
                 return
         # In a background thread, sleep right away, because the main thread needs the core and the GIL.
-        aside = threading.current_thread() is not threading.main_thread()
+        in_background = threading.current_thread() is not threading.main_thread()
         begin = perf_counter()
-        nap_from = begin if aside else begin + YIELD_S
+        nap_from = begin if in_background else begin + YIELD_S
         while words[counter] < target:
             if words[BROKEN]:
                 self.raise_peer_error()
             if self.interruption is not None:
                 raise self.interruption
             now = perf_counter()
-            self._look_for_missing(target, long=now > nap_from, late=now > self._deadline)
+            self._check_missing(target, long=now > nap_from, late=now > self._deadline)
             if now < nap_from:
                 os.sched_yield()
             else:
@@ -127,7 +127,7 @@ class RankSync:
 
     # Errors
 
-    def _look_for_missing(self, target: int, long: bool, late: bool) -> None:
+    def _check_missing(self, target: int, long: bool, late: bool) -> None:
         """Raise if a rank that has not arrived is gone, or if the timeout has expired.
 
         Args:
@@ -157,16 +157,16 @@ class RankSync:
         """Raise a Mismatch that lists each rank's call. The ranks synchronize once more to share their call sites."""
         parity, callers = self.calls & 1, dict[tuple[int, str], list[int]]()
         self.publish_call(f" at {call_site()}")
-        self._deadline = min(self._deadline, time.perf_counter() + TELL_S)
+        self._deadline = min(self._deadline, time.perf_counter() + REPORT_S)
         with contextlib.suppress(CommError):  # a lost rank has still published its call, without the call site
             self.sync()
         for rank, control in enumerate(self.controls):
             text = self._region.read_text(rank, TEXT + parity * TEXT_BYTES, TEXT_BYTES)
             callers.setdefault((self._words[control + SIGNATURE + parity], text), []).append(rank)
         most = max(callers.values(), key=len)  # ties go to the first
-        said = "; ".join(f"{self._named(ranks)} called {text}" for (_, text), ranks in callers.items())
+        calls = "; ".join(f"{self._named(ranks)} called {text}" for (_, text), ranks in callers.items())
         raise Mismatch(
-            f"Call {self.calls + 1} is not the same on all ranks: {said}. Each rank must make the same calls in the "
+            f"Call {self.calls + 1} is not the same on all ranks: {calls}. Each rank must make the same calls in the "
             "same order, with the same shapes and dtypes.",
             self._members([rank for ranks in callers.values() if ranks is not most for rank in ranks]),
         )

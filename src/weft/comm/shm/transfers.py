@@ -22,7 +22,7 @@ class Transfers:
         self._region, self._rank, self._ranks, self._words = region, rank, ranks, region.words
 
     def reduce_or_broadcast(self, plan: Plan, arrays: list[Array]) -> None:
-        words, sync = self._words, self._ranks.meet
+        words, sync = self._words, self._ranks.begin_call
         for now in plan.rounds:
             for copy, buffer, part, stage in now.fill:
                 copy(stage, arrays[buffer][part])
@@ -56,7 +56,7 @@ class Transfers:
         self._words[self._ranks.mine + LENGTH + parity] = length
         if 0 < len(data) * dtype.itemsize <= SLOT:
             arrays.copy(arrays.view(memory, slot(self._rank), len(data)), data)
-        self._ranks.meet()
+        self._ranks.begin_call()
         lengths = [self._words[control + LENGTH + parity] for control in self._ranks.controls]
         gathered = [arrays.empty(n * row) for n in lengths]
         longest = max(lengths) * row
@@ -80,7 +80,7 @@ class Transfers:
         arrays, memory, nbytes = arrays_of(mine.dtype), self._region.memory, mine.nbytes
         rows, data = [flat_of(row) for row in whole], flat_of(mine)
         area, room, second_sync = self._area(nbytes)
-        sync = self._ranks.meet
+        sync = self._ranks.begin_call
         step = room // mine.element_size()
         for start in range(0, max(1, len(data)), step):
             piece = data[start : start + step]
@@ -100,7 +100,7 @@ class Transfers:
         rows, result = [flat_of(row) for row in given], flat_of(mine)
         area, room, second_sync = self._area(given.nbytes)
         step, block = room // (self._region.world * size), BLOCK // size
-        sync, combine = self._ranks.meet, arrays.combine("sum")
+        sync, combine = self._ranks.begin_call, arrays.combine("sum")
         for start in range(0, max(1, len(result)), step):
             n = min(step, len(result) - start)
             for rank, row in enumerate(rows if n else ()):

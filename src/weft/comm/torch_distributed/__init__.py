@@ -71,7 +71,7 @@ class TorchDistLink(Link):
         self._error: CommError | None = None
         self._closed = False
         self._seq = 0
-        self._doing = Meta()
+        self._current = Meta()
         self._groups = ProcessGroups(
             rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
         )
@@ -88,14 +88,14 @@ class TorchDistLink(Link):
             return
         with self._call(f"all_reduce {op}", buffers) as call, flattened(buffers) as flats:
             if sum(flat.nbytes for flat in flats) <= INLINE_BYTES:
-                slots = self._meet(call, _joined(flats))
+                slots = self._exchange_slots(call, _concatenated(flats))
                 start = 0
                 for flat in flats:
                     parts = [slot.data[start : start + flat.nbytes].clone().view(flat.dtype) for slot in slots]
-                    flat.copy_(_combined(parts, op))
+                    flat.copy_(_reduced(parts, op))
                     start += flat.nbytes
                 return
-            self._meet(call)
+            self._exchange_slots(call)
             works = []
             for flat in flats:
                 if torch_reduces(flat):
@@ -105,7 +105,7 @@ class TorchDistLink(Link):
             for flat in flats:
                 if not torch_reduces(flat):
                     parts = self._gather_bytes(flat.view(torch.uint8))
-                    flat.copy_(_combined([part.view(flat.dtype) for part in parts], op))
+                    flat.copy_(_reduced([part.view(flat.dtype) for part in parts], op))
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -116,7 +116,7 @@ class TorchDistLink(Link):
         num_rows = len(tensor) if tensor.dim() else 1
         mine = byte_view(tensor.detach().contiguous())
         with self._call("all_gather", [tensor], ragged=True) as call:
-            slots = self._meet(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
+            slots = self._exchange_slots(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
             lengths = [slot.num_rows * row_bytes for slot in slots]
             if max(lengths) <= INLINE_BYTES:
                 padded = [slot.data for slot in slots]
@@ -162,11 +162,11 @@ class TorchDistLink(Link):
             data = [flat.view(torch.uint8) for flat in flats]
             num_bytes = sum(d.numel() for d in data)
             if num_bytes <= INLINE_BYTES:
-                given = self._meet(call, _joined(flats))[root].data
+                given = self._exchange_slots(call, _concatenated(flats))[root].data
                 for part, got in zip(data, torch.split(given[:num_bytes], [d.numel() for d in data]), strict=True):
                     part.copy_(got)
                 return
-            self._meet(call)
+            self._exchange_slots(call)
             works = [self._groups.broadcast(part, root) for part in data]
             if self.rank == root:  # count the whole tree's traffic on the root
                 self.traffic.sent((self.world - 1) * num_bytes)
@@ -179,11 +179,11 @@ class TorchDistLink(Link):
         self._groups.wait(works, self.deadline_s, self._describe_call)
 
     def _describe_call(self) -> str:
-        return f"{self._doing}, call {self._seq} of rank {self.rank}"
+        return f"{self._current}, call {self._seq} of rank {self.rank}"
 
     # The slot that begins every call
 
-    def _meet(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
+    def _exchange_slots(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
         """Exchange slots with all ranks, and raise Mismatch if their calls differ. A slot may carry a small payload."""
         import torch
 
@@ -224,7 +224,7 @@ class TorchDistLink(Link):
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
         call = Meta(op, tuple(shapes), tuple(str(t.dtype)[6:] for t in tensors))
-        self._doing = call
+        self._current = call
         self.traffic.call(self._seq, call)
         try:
             yield call
@@ -335,7 +335,7 @@ class _Slot(NamedTuple):
     data: torch.Tensor  # (INLINE_BYTES,) uint8
 
 
-def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
+def _concatenated(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     """Concatenate the bytes of ``flats`` on the CPU."""
     import torch
 
@@ -344,7 +344,7 @@ def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.cat([flat.view(torch.uint8).cpu() for flat in flats])
 
 
-def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
+def _reduced(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
     """Reduce ``parts`` in rank order into the first one, and return it."""
     total, *rest = parts
     for part in rest:

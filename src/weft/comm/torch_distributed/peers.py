@@ -32,7 +32,7 @@ class Peers:
         self._others = [k for k in range(world) if k != rank]
         self._pids: dict[int, int] = {}  # ranks on this host only
 
-    def meet(self) -> None:
+    def rendezvous(self) -> None:
         """Exchange host IDs and PIDs with all ranks through the store. Raise RuntimeError if the store times out."""
         here = pid_namespace_id()
         self._store.set(f"process/{self._rank}", f"{here} {os.getpid()}")
@@ -41,7 +41,7 @@ class Peers:
 
     @property
     def absent(self) -> tuple[int, ...]:
-        """The ranks that have not called ``meet``."""
+        """The ranks that have not called ``rendezvous``."""
         return tuple(k for k in range(self._world) if not self._store.check([f"process/{k}"]))
 
     def report_error(self, error: CommError) -> None:
@@ -69,8 +69,8 @@ class Peers:
         until = time.monotonic() + GRACE_S
         while True:
             dead, stopped = self._in_state("XZ"), self._in_state("T")  # first, as in find_lost
-            if told := [text for k in self._others if (text := self._noted("error", k))]:
-                return _error_in(told[0])
+            if reports := [text for k in self._others if (text := self._noted("error", k))]:
+                return _error_in(reports[0])
             if left := tuple(k for k in self._others if self._noted("left", k) is not None):
                 return PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed).", left)
             if dead:

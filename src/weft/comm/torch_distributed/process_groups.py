@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
 SPIN_S, MAX_PAUSE_S = 1e-3, 1e-3  # how long to busy-poll GPU work, and the longest sleep after that
-LOOK_S = 0.03  # interval between checks for lost ranks
+POLL_S = 0.03  # interval between checks for lost ranks
 #: Groups with a call that never finished. Destroying one would block on that call, so they are kept until exit.
 _ABANDONED: list[Any] = []
 
@@ -71,7 +71,7 @@ class ProcessGroups:
         self._nccl: Any = None
         timeout = timedelta(seconds=call_s)
         try:
-            self._peers.meet()
+            self._peers.rendezvous()
             self._gloo = self._connect_gloo(rank, world, host, timeout)
         except RuntimeError as error:
             missing = self._peers.absent
@@ -166,7 +166,7 @@ class ProcessGroups:
         while True:
             has_ended = works[0].work.is_completed()
             try:
-                works[0].work.wait(timedelta(seconds=LOOK_S))
+                works[0].work.wait(timedelta(seconds=POLL_S))
                 return
             except RuntimeError:
                 if has_ended:  # otherwise this may just be the poll timing out, even if the work is done by now
@@ -211,7 +211,7 @@ def poll_gpu(
     lost: CommError | None = None
     while not is_done():
         waited_s = time.monotonic() - begin
-        if waited_s >= checked_s + LOOK_S and not has_communicated():
+        if waited_s >= checked_s + POLL_S and not has_communicated():
             if lost is not None:
                 raise lost
             if waited_s >= deadline_s:

@@ -124,15 +124,15 @@ def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
 
     Transports that choose their own algorithm, such as NCCL, are omitted.
     """
-    said: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for spec in specs:
         if spec.aside or spec.frames:  # these links carry no all-reduce
             continue
         between = len(spec.hosts) if spec.transport == cost.HIERARCHICAL else spec.world
         if spec.transport in (cost.HIERARCHICAL, *cost.MESSAGE_TRANSPORTS) and between > 1:
             name = "collective" if spec.group == WORLD else f"collective of {spec.group}"
-            said.setdefault(name, cost.describe_algorithms(between, spec.collective, spec.speed))
-    return said
+            descriptions.setdefault(name, cost.describe_algorithms(between, spec.collective, spec.speed))
+    return descriptions
 
 
 def describe_worker_limits(config: Config) -> str:

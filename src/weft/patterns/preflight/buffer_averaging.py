@@ -35,8 +35,8 @@ def buffer_averaging_warning(
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
-        drawn = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
-        known = [name for name in names if torch.equal(whole[name], drawn[name])]
+        reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
+        known = [name for name in names if torch.equal(whole[name], reseeded[name])]
         found = [repr(name) for name in known if not matches_reduction(whole[name], one[name], other[name])]
     except Exception:  # the task need not accept batches that the run never produces
         return ""
@@ -62,8 +62,8 @@ def microbatch_buffer_warning(
     chosen = spread_indices(examples, 2 * HALF)
     after = partial(buffers_after, task, model, batch, names)
     try:
-        whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
-        found = [repr(name) for name in names if not matches_reduction(whole[name], in_turn[name], in_turn[name])]
+        whole, sequential = after(chosen), after(chosen[:HALF], chosen[HALF:])
+        found = [repr(name) for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
     except Exception:  # the task need not accept batches of this size
         return ""
     if not found:
@@ -103,6 +103,6 @@ def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
     if not whole.is_floating_point():
         return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
     whole, one, other = whole.double(), one.double(), other.double()
-    apart = float((one - other).abs().max()) if one.numel() else 0.0
+    gap = float((one - other).abs().max()) if one.numel() else 0.0
     rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
-    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * apart + rounding).all())
+    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

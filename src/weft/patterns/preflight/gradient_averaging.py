@@ -82,9 +82,9 @@ def gradients_average(
     def difference_of_rerun() -> float:
         return float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) / norm
 
-    of_one, of_other, _ = (count_examples(task, each) for each in batches)
-    joined = (of_one * one + of_other * other) / (of_one + of_other)
-    error = float((both - joined).norm()) - TOLERANCE * float((one - other).norm())
+    weight_one, weight_other, _ = (count_examples(task, each) for each in batches)
+    averaged = (weight_one * one + weight_other * other) / (weight_one + weight_other)
+    error = float((both - averaged).norm()) - TOLERANCE * float((one - other).norm())
     if error <= ROUNDING * norm:
         return True
     before = random_state(model.parameters())

@@ -143,9 +143,9 @@ class ClassWeights(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def class_weight_warning(task_name: str) -> str:
+def class_weight_warning(name: str) -> str:
     return (
-        f"{task_name}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
+        f"{name}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
         "micro-batches are weighted by their number of examples. Define num_examples(self, batch) to return that sum "
         "(float(weight[targets].sum())), or divide by the number of examples: cross_entropy(..., weight=weight, "
         "reduction='sum') / len(targets)."
@@ -202,10 +202,10 @@ class LossProbe:
             yield [np.resize(indices[~counts], PARTS[0]), np.resize(indices[counts], PARTS[1])]
 
     def verdict(self, first: Indices, second: Indices, third: Indices) -> str:
-        task_name = type(self.task).__name__
+        name = type(self.task).__name__
         (a, weight_a), (b, weight_b), (both, _) = self.measure(first), self.measure(second), self.measure(first, second)
         if self.classes.used and type(self.task).num_examples is Task.num_examples:
-            return class_weight_warning(task_name)
+            return class_weight_warning(name)
         if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
             return ""
         if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(
@@ -216,7 +216,7 @@ class LossProbe:
             return ""
         if abs(both - a - b) <= self.rounding and min(abs(a), abs(b)) > self.rounding:
             return (
-                f"{task_name}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
+                f"{name}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
                 "the gradient is smaller than in a single process by a factor of their number. Return a mean "
                 "(reduction='mean'), and adjust the learning rate."
             )
@@ -225,20 +225,20 @@ class LossProbe:
         share = (both - b) / (a - b)
         if abs(share - len(first) / (len(first) + len(second))) <= TOLERANCE:
             return (
-                f"{task_name}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
+                f"{name}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
                 f"examples and {weight_b:g} for {len(second)}. Workers and micro-batches are weighted by this count, "
                 "so small batches get the wrong weight. Remove num_examples."
             )
         if not 0 < share < 1 or not self._is_weighted_mean(second, third, first, b, a, share):
             return (
-                f"{task_name}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
+                f"{name}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
                 "several means do. Each worker and micro-batch computes it on its own part of the global batch, so "
                 f"the result depends on their number. {SUM_OF_MEANS}. If it compares examples with each other, a "
                 "larger --batch gives each part more of them. Use --workers 1 without micro-batches to match a "
                 "single process."
             )
         return (
-            f"{task_name}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
+            f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
             f"times as much in it as another batch of {len(second)}, but num_examples gives a ratio of "
             f"{weight_a / weight_b:.3g}. Workers and micro-batches are weighted by num_examples. Define "
             "num_examples(self, batch) to return the count that the loss averages over (non-padding tokens, nodes, "

@@ -30,14 +30,14 @@ def compare(seat: ProcessHandle) -> None:
     Once the gradients agree, the reference updates its parameters with the values of the workers' gradients. AdamW
     would otherwise amplify the rounding errors of gradients near 0.
     """
-    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
-    torch.set_num_threads(order.config.threads)
-    reference = ReferenceLoop(order, load_in_full_precision(order.config.task))
-    folder = Path(order.folder)
-    tolerance = order.initial_tolerance
+    request = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
+    torch.set_num_threads(request.config.threads)
+    reference = ReferenceLoop(request, load_in_full_precision(request.config.task))
+    folder = Path(request.folder)
+    tolerance = request.initial_tolerance
     by_shares = agrees_by_shares = False
     steps: list[StepComparison] = []
-    for step in range(1, order.steps + 1):
+    for step in range(1, request.steps + 1):
         # Compare the gradients.
         reference.draw()
         if not by_shares:
@@ -46,9 +46,9 @@ def compare(seat: ProcessHandle) -> None:
             loss = reference.run_local_batches()
         recorded = load_record(folder, GRADIENTS, step)
         steps.append(compare_gradients(step, reference.gradients(), loss, recorded))
-        if steps[-1].difference > tolerance and order.config.tolerance is None:
+        if steps[-1].difference > tolerance and request.config.tolerance is None:
             rerun = reference.run_local_batches if by_shares else reference.run_global_batch
-            tolerance = max(tolerance, measure_tolerance(order, reference, rerun))
+            tolerance = max(tolerance, measure_tolerance(request, reference, rerun))
         if not steps[-1].difference <= tolerance:
             if not by_shares:
                 loss = reference.run_local_batches()
@@ -60,13 +60,13 @@ def compare(seat: ProcessHandle) -> None:
         reference.apply(recorded.tensors())
         with contextlib.suppress(FileNotFoundError):
             steps[-1] = compare_parameters(steps[-1], reference, load_record(folder, PARAMETERS, step))
-        if not steps[-1].update_difference <= order.update_tolerance(tolerance):
+        if not steps[-1].update_difference <= request.update_tolerance(tolerance):
             break
         for path in folder.glob(f"*-{step}.*"):
             path.unlink()
     found = Equivalence(
         tolerance=tolerance,
-        update_tolerance=order.update_tolerance(tolerance),
+        update_tolerance=request.update_tolerance(tolerance),
         by_shares=by_shares,
         steps=steps,
         agrees_by_shares=agrees_by_shares,
@@ -74,7 +74,7 @@ def compare(seat: ProcessHandle) -> None:
     seat.send({"found": msgspec.to_builtins(found)})
 
 
-def measure_tolerance(order: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
+def measure_tolerance(request: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:
     """Return the difference that rounding can explain in the current step, which ``rerun`` computes again."""
     changed = reference.attributes.places()
 
@@ -91,7 +91,7 @@ def measure_tolerance(order: EquivalenceRequest, reference: ReferenceLoop, rerun
         return ratio(math.sqrt(sum(errors.values())), norm)
 
     # A difference that the preflight has already explained is not attributed to rounding.
-    return rounding_tolerance(difference_of_rerun, order.base_tolerance, widen=not order.facts.about_loss)
+    return rounding_tolerance(difference_of_rerun, request.base_tolerance, widen=not request.facts.about_loss)
 
 
 def squared_errors(expected: Mapping[str, Tensor], actual: Iterable[tuple[str, Tensor]]) -> dict[str, float]:

@@ -58,17 +58,23 @@ def load_in_full_precision(ref: TaskRef) -> Task:
 @full_precision()
 def take_steps(seat: ProcessHandle) -> None:
     """Run and record the first steps of the distributed run."""
-    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
+    request = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
     rank = seat.spec.member
-    recorder = StepRecorder(Path(order.folder), rank)
-    names = [group.name for group in groups_of_rank(order.config, order.facts, rank)]
+    recorder = StepRecorder(Path(request.folder), rank)
+    names = [group.name for group in groups_of_rank(request.config, request.facts, rank)]
     with (
-        open_links(seat, order.config, names) as links,
+        open_links(seat, request.config, names) as links,
         first_steps(
-            seat, links, order.config, order.facts, order.total_steps, recorder.save_gradients, load_in_full_precision
+            seat,
+            links,
+            request.config,
+            request.facts,
+            request.total_steps,
+            recorder.save_gradients,
+            load_in_full_precision,
         ) as points,
     ):
-        for _ in islice(points, order.steps):
+        for _ in islice(points, request.steps):
             recorder.save_parameters()
 
 

@@ -41,43 +41,47 @@ from weft.task import Parameters, Task
 class ReferenceLoop:
     """A plain single-process training loop that serves as the reference. It uses the workers' examples and seeds."""
 
-    def __init__(self, order: EquivalenceRequest, task: Task) -> None:
-        config, self.loop, self.task = order.config, order.loop, task
-        self.device = worker_device(order.facts, 0)
+    def __init__(self, request: EquivalenceRequest, task: Task) -> None:
+        config, self.loop, self.task = request.config, request.loop, task
+        self.device = worker_device(request.facts, 0)
         assign_device(task, self.device)
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
         seed_everything(key_int(config.seed, "init"))
-        self.model = build_model(task, self.device, order.facts.casting)
+        self.model = build_model(task, self.device, request.facts.casting)
         self.params = trainable(self.model)
         self.optimizer = task.optimizer(Parameters(self.params))
-        self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
+        self.schedule = make_schedule(task, self.optimizer, request.total_steps, request.facts.schedule_metric)
         self.attributes = AttributeState(task, self.model)
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.step = 0
         self.path_length = 0.0  # the sum of the norms of all updates
-        self.least = order.facts.least_examples
-        self.least_in_piece = 2 if order.facts.running else self.least
-        self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.optimizer.is_random
+        self.least = request.facts.least_examples
+        self.least_in_piece = 2 if request.facts.running else self.least
+        self.pipeline, self.seed, self.step_draws = (
+            request.facts.pipeline,
+            config.seed,
+            request.facts.optimizer.is_random,
+        )
         # If each worker samples only from its own examples, the global batches depend on the partition.
         fixed = isinstance(train, Shards) or parse_partitioner(config.partition).fixed
         places = [(rank, self.world) for rank in range(self.world)] if fixed else [(0, 1)]
-        self.feeds = [make_feed(train, self._context(order, *place)) for place in places]
+        self.feeds = [make_feed(train, self._context(request, *place)) for place in places]
         self.seeds = [key_int(config.seed, "step", rank) >> 1 for rank in range(self.world)]
         self.next_hosts = []  # the state of Python's and NumPy's generators for the next step, by worker
         for rank in range(self.world):
             seed_everything(key_int(config.seed, "worker", rank, 0))
             self.next_hosts.append(host_rng_state())
 
-    def _context(self, order: EquivalenceRequest, rank: int, world: int) -> Context:
+    def _context(self, request: EquivalenceRequest, rank: int, world: int) -> Context:
         return Context(
             task=self.task,
             pattern=registry.build("allreduce", {}),  # gives each rank its own local batch
-            config=order.config,
-            facts=order.facts,
+            config=request.config,
+            facts=request.facts,
             rank=rank,
             world=world,
-            total_steps=order.total_steps,
+            total_steps=request.total_steps,
             device=self.device,
             link=SoloLink(),
             stop_requested=lambda: False,

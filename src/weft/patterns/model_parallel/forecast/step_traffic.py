@@ -18,22 +18,22 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import sent_bytes
 from weft.plan import LinkPlan
 
 
-class Traffic(NamedTuple):
+class AxisTraffic(NamedTuple):
     """The bytes that one worker sends per step, and the number of collectives."""
 
     nbytes: int
     exchanges: int
 
 
-def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, Traffic]:
+def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, AxisTraffic]:
     """Return the per-step traffic of the busiest worker along each mesh axis in use, except ``pipeline``.
 
     The additional ``WORLD`` entry covers the example counts, losses, stop flags and running buffers that all workers
     exchange.
     """
     facts, layout = split.facts, split.layout
-    told = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
-    sent = {WORLD: Traffic(bytes_for(told, layout.world), 1)}
+    bookkeeping = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
+    sent = {WORLD: AxisTraffic(bytes_for(bookkeeping, layout.world), 1)}
     # On NCCL, FSDP and DTensor bypass the link and its headers, so they send as much as over shared memory.
     direct = (ring_all_reduce_bytes, "shm") if transport == "nccl" else (bytes_for, transport)
     if layout.tensor > 1:
@@ -41,23 +41,23 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     if layout.sharded > 1:
         nbytes, exchanges = _gathered_parameters(split, *direct)
         checks = exchanges * bytes_for(16, layout.sharded) if transport == "nccl" else 0  # two int64 per collective
-        sent[SHARDED] = Traffic(nbytes + checks, exchanges)
+        sent[SHARDED] = AxisTraffic(nbytes + checks, exchanges)
     if layout.data > 1:
         sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent
 
 
-def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traffic:
-    cut, size = split.facts.tensor, split.layout.tensor
-    assert cut is not None
-    nbytes = bytes_for(cut.exchanged, size) if cut.exchanged else 0
-    part = cut.gathered * cut.degree // size  # per worker
+def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> AxisTraffic:
+    tensor_facts, size = split.facts.tensor, split.layout.tensor
+    assert tensor_facts is not None
+    nbytes = bytes_for(tensor_facts.exchanged, size) if tensor_facts.exchanged else 0
+    part = tensor_facts.gathered * tensor_facts.degree // size  # per worker
     nbytes += all_gather_bytes(transport, part, size) if part else 0
-    nbytes += reduce_scatter_bytes(transport, cut.scattered, size, bytes_for) if cut.scattered else 0
-    return Traffic(nbytes, cut.exchanges)
+    nbytes += reduce_scatter_bytes(transport, tensor_facts.scattered, size, bytes_for) if tensor_facts.scattered else 0
+    return AxisTraffic(nbytes, tensor_facts.exchanges)
 
 
-def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traffic:
+def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> AxisTraffic:
     facts, size, times = split.facts, split.layout.sharded, 2 if split.reshard_after_forward else 1
     in_blocks = split.held_bytes(facts.params, in_blocks=True) * size
     # Parameters outside any block are gathered once and kept until the backward pass ends.
@@ -65,12 +65,12 @@ def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str)
     gathered, reduced = times * in_blocks + rest, split.held_bytes(trainable(facts.params)) * size
     nbytes = all_gather_bytes(transport, gathered // size, size)
     nbytes += reduce_scatter_bytes(transport, reduced, size, bytes_for)
-    return Traffic(nbytes, (times + 1) * len(facts.sharding.block_bytes) + 2)
+    return AxisTraffic(nbytes, (times + 1) * len(facts.sharding.block_bytes) + 2)
 
 
 def _gradients(
     split: ModelSplit, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str, steps: int = 0
-) -> Traffic:
+) -> AxisTraffic:
     """Return the per-step gradient traffic between replicas for a worker that holds ``params``.
 
     If ``steps`` is nonzero, the traffic is averaged over that many steps, because a codec may compress less during
@@ -78,9 +78,9 @@ def _gradients(
     """
     trained, size = trainable(params), split.layout.data
     if split.codec == NONE:
-        return Traffic(bytes_for(split.held_bytes(trained), size), 1)
+        return AxisTraffic(bytes_for(split.held_bytes(trained), size), 1)
     uncompressed = split.held_bytes([p for p in trained if p.name in split.duplicated_params])
-    return Traffic(compression(split, params).bytes_sent(uncompressed, size, bytes_for, transport, steps), 1)
+    return AxisTraffic(compression(split, params).bytes_sent(uncompressed, size, bytes_for, transport, steps), 1)
 
 
 def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
@@ -94,8 +94,8 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         group = WORLD if axis == WORLD or getattr(layout, axis) == config.workers else axis
         return LinkPlan(members=members, transport=transport, bytes_per_step=nbytes, what=what, group=group)
 
-    told = "weights, losses, stop flags" + (", running buffers" if facts.running else "")
-    plans = [plan(WORLD, f"{config.workers} workers", told, sent[WORLD].nbytes)]
+    bookkeeping = "weights, losses, stop flags" + (", running buffers" if facts.running else "")
+    plans = [plan(WORLD, f"{config.workers} workers", bookkeeping, sent[WORLD].nbytes)]
     if layout.tensor > 1:
         assert facts.tensor is not None
         members = f"{layout.tensor} tensor-parallel workers"
