@@ -15,6 +15,9 @@ SLOT_HEAD_BYTES = 24
 LATENCY_FRACTION = 0.05  # the target ratio of a bucket's latency to its transfer time
 MIN_BUCKET_BYTES = 1 << 20
 
+#: Returns the bytes that one rank sends in an all-reduce, given its size in bytes and the number of ranks.
+BytesFor = Callable[[int, int], int]
+
 AUTO = "auto"
 #: The all-reduce algorithms of message transports. Ties go to the first one.
 COLLECTIVES = ("direct", "tree", "ring", "halving")
@@ -36,6 +39,10 @@ class LinkSpeed(NamedTuple):
     latency_s: float
     bytes_per_s: float
 
+    def seconds(self, nbytes: float, messages: float) -> float:
+        """Return the time to send a total of ``nbytes`` in consecutive messages."""
+        return messages * self.latency_s + nbytes / self.bytes_per_s
+
 
 #: The assumed speed of an unmeasured link: two busy cores that communicate over loopback or within one process.
 UNMEASURED = LinkSpeed(latency_s=100e-6, bytes_per_s=2e9)
@@ -50,7 +57,7 @@ class StepCost(NamedTuple):
     optimizer_s: float
 
 
-class Choice(NamedTuple):
+class AlgorithmChoice(NamedTuple):
     algorithm: str
     reason: str
 
@@ -82,16 +89,18 @@ def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed
 
 
 @lru_cache(maxsize=4096)
-def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Choice:
+def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> AlgorithmChoice:
     """Return the all-reduce algorithm with the shortest predicted time on a message transport.
 
     The result depends only on the arguments, so all ranks agree and a resumed run makes the same choice.
     """
     of = UNMEASURED if speed is None else speed
-    able = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
-    seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in able}
-    first, *others = sorted(able, key=lambda a: seconds[a])
-    return Choice(first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}")
+    eligible = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
+    seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in eligible}
+    first, *others = sorted(eligible, key=lambda a: seconds[a])
+    return AlgorithmChoice(
+        first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}"
+    )
 
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:
@@ -194,7 +203,7 @@ def all_gather_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[in
     return _after_slots(nbytes, nbytes_sent, world) if transport in ("gloo", "nccl") else nbytes_sent
 
 
-def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: Callable[[int, int], int]) -> int:
+def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: BytesFor) -> int:
     """Return the bytes that a rank sends in a reduce-scatter of ``nbytes``.
 
     Transports without a native reduce-scatter use an all-reduce, whose cost is ``all_reduce(nbytes, world)``.

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.call_site import call_site
-from weft.comm.collectives import byte_view
+from weft.comm.collectives import byte_view, reduce_into
 from weft.comm.framing import Meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic
+from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.torch_distributed.process_groups import ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, flattened, torch_reduces
 from weft.cost import SLOT_BYTES, all_reduce_bytes, ring_all_reduce_bytes
@@ -71,7 +71,7 @@ class TorchDistLink(Link):
         self._error: CommError | None = None
         self._closed = False
         self._seq = 0
-        self._doing = Meta()
+        self._current = Meta()
         self._groups = ProcessGroups(
             rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
         )
@@ -83,29 +83,29 @@ class TorchDistLink(Link):
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         import torch
 
-        if op not in ("sum", "max"):
-            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
+        check_op(op)
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, flattened(buffers) as flats:
             if sum(flat.nbytes for flat in flats) <= INLINE_BYTES:
-                slots = self._meet(call, _joined(flats))
+                slots = self._exchange_slots(call, _concatenated(flats))
                 start = 0
                 for flat in flats:
                     parts = [slot.data[start : start + flat.nbytes].clone().view(flat.dtype) for slot in slots]
-                    flat.copy_(_combined(parts, op))
+                    flat.copy_(_reduced(parts, op))
                     start += flat.nbytes
                 return
-            self._meet(call)
+            self._exchange_slots(call)
             works = []
             for flat in flats:
                 if torch_reduces(flat):
-                    self._count(self._ring_bytes(flat.nbytes))
+                    # Gloo and NCCL use a ring, but torch does not count bytes.
+                    self.traffic.sent(ring_all_reduce_bytes(flat.nbytes, self.world))
                     works.append(self._groups.all_reduce(flat, op))
             for flat in flats:
                 if not torch_reduces(flat):
-                    parts = self._gather_bytes(flat.view(torch.uint8), flat.nbytes)
-                    flat.copy_(_combined([part.view(flat.dtype) for part in parts], op))
+                    parts = self._gather_bytes(flat.view(torch.uint8))
+                    flat.copy_(_reduced([part.view(flat.dtype) for part in parts], op))
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -116,28 +116,26 @@ class TorchDistLink(Link):
         num_rows = len(tensor) if tensor.dim() else 1
         mine = byte_view(tensor.detach().contiguous())
         with self._call("all_gather", [tensor], ragged=True) as call:
-            slots = self._meet(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
+            slots = self._exchange_slots(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
             lengths = [slot.num_rows * row_bytes for slot in slots]
             if max(lengths) <= INLINE_BYTES:
                 padded = [slot.data for slot in slots]
             elif len(set(lengths)) == 1:
-                padded = self._gather_bytes(mine, lengths[0])
+                padded = self._gather_bytes(mine)
             else:
                 padded = self._gather_uneven(mine, lengths)
-        parts = [data[: slot.num_rows * row_bytes].clone() for slot, data in zip(slots, padded, strict=True)]
+        parts = [data[:length].clone() for length, data in zip(lengths, padded, strict=True)]
         shapes = [(slot.num_rows, *row_shape) if tensor.dim() else () for slot in slots]
         return [
             part.view(tensor.dtype).view(shape).to(tensor.device) for part, shape in zip(parts, shapes, strict=True)
         ]
 
-    def _gather_bytes(self, mine: torch.Tensor, num_bytes: int) -> list[torch.Tensor]:
-        """All-gather ``num_bytes`` bytes from every rank."""
-        import torch
-
-        gathered = mine.new_empty(self.world * num_bytes)
-        self._count((self.world - 1) * num_bytes)
-        self._wait([self._groups.all_gather(gathered, mine)])
-        return list(torch.split(gathered, num_bytes))
+    def _gather_bytes(self, mine: torch.Tensor) -> list[torch.Tensor]:
+        """All-gather a flat uint8 tensor that has the same length on every rank."""
+        gathered = mine.new_empty(self.world, len(mine))
+        self.traffic.sent((self.world - 1) * len(mine))
+        self._wait([self._groups.all_gather(gathered.view(-1), mine)])
+        return list(gathered)
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:
         """All-gather ``lengths[r]`` bytes from each rank r, using one broadcast per rank.
@@ -150,51 +148,42 @@ class TorchDistLink(Link):
             parts.append(part)
             if length:
                 works.append(self._groups.broadcast(part, root))
-        self._count((self.world - 1) * mine.numel())
+        self.traffic.sent((self.world - 1) * mine.numel())
         self._wait(works)
         return parts
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         import torch
 
-        if not 0 <= root < self.world:
-            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
+        self._check_root(root)
         if self.world == 1:
             return
         with self._call(f"broadcast from {root}", buffers) as call, flattened(buffers) as flats:
             data = [flat.view(torch.uint8) for flat in flats]
             num_bytes = sum(d.numel() for d in data)
             if num_bytes <= INLINE_BYTES:
-                given = self._meet(call, _joined(flats))[root].data
+                given = self._exchange_slots(call, _concatenated(flats))[root].data
                 for part, got in zip(data, torch.split(given[:num_bytes], [d.numel() for d in data]), strict=True):
                     part.copy_(got)
                 return
-            self._meet(call)
+            self._exchange_slots(call)
             works = [self._groups.broadcast(part, root) for part in data]
             if self.rank == root:  # count the whole tree's traffic on the root
-                self._count((self.world - 1) * num_bytes)
+                self.traffic.sent((self.world - 1) * num_bytes)
             self._wait(works)
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         return all_reduce_bytes(self.transport, nbytes, self.world)
 
-    def _ring_bytes(self, num_bytes: int) -> int:
-        """Return the bytes that a ring all-reduce sends. Gloo and NCCL use a ring, but torch does not count bytes."""
-        return ring_all_reduce_bytes(num_bytes, self.world)
-
-    def _count(self, num_bytes: int) -> None:
-        self.traffic.bytes_sent += num_bytes
-        self.traffic.messages += 1
-
     def _wait(self, works: list[Started]) -> None:
         self._groups.wait(works, self.deadline_s, self._describe_call)
 
     def _describe_call(self) -> str:
-        return f"{self._doing}, call {self._seq} of rank {self.rank}"
+        return f"{self._current}, call {self._seq} of rank {self.rank}"
 
     # The slot that begins every call
 
-    def _meet(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
+    def _exchange_slots(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
         """Exchange slots with all ranks, and raise Mismatch if their calls differ. A slot may carry a small payload."""
         import torch
 
@@ -205,7 +194,7 @@ class TorchDistLink(Link):
         if data is not None:
             mine[_SLOT_HEAD.size : _SLOT_HEAD.size + data.numel()] = data
         slots = []
-        for slot in self._exchange_slots(mine):
+        for slot in self._gather_bytes(mine):
             their_digest, their_rows = _SLOT_HEAD.unpack(_to_bytes(slot[: _SLOT_HEAD.size]))
             slots.append(_Slot(their_digest, their_rows, slot[_SLOT_HEAD.size :]))
         self.traffic.waited(begin, time.monotonic())
@@ -213,19 +202,11 @@ class TorchDistLink(Link):
             raise self._mismatch(call, [slot.digest for slot in slots])
         return slots
 
-    def _exchange_slots(self, mine: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        import torch
-
-        gathered = torch.empty(self.world * SLOT_BYTES, dtype=torch.uint8)
-        self._count((self.world - 1) * SLOT_BYTES)
-        self._wait([self._groups.all_gather(gathered, mine)])
-        return torch.split(gathered, SLOT_BYTES)
-
     def _mismatch(self, call: Meta, digests: list[bytes]) -> Mismatch:
         """Exchange call descriptions with all ranks, and return a Mismatch error that lists them."""
         site = f" at {call_site()} (its call {self._seq})".encode()
         text = f"{call}".encode()[: SLOT_BYTES - len(site)] + site
-        slots = self._exchange_slots(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
+        slots = self._gather_bytes(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
         texts = [_to_bytes(slot).rstrip(b"\0").decode(errors="replace") for slot in slots]
         usual = max(digests, key=digests.count)
         odd = [k for k, digest in enumerate(digests) if digest != usual]
@@ -243,7 +224,7 @@ class TorchDistLink(Link):
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
         call = Meta(op, tuple(shapes), tuple(str(t.dtype)[6:] for t in tensors))
-        self._doing = call
+        self._current = call
         self.traffic.call(self._seq, call)
         try:
             yield call
@@ -354,7 +335,7 @@ class _Slot(NamedTuple):
     data: torch.Tensor  # (INLINE_BYTES,) uint8
 
 
-def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
+def _concatenated(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     """Concatenate the bytes of ``flats`` on the CPU."""
     import torch
 
@@ -363,16 +344,11 @@ def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.cat([flat.view(torch.uint8).cpu() for flat in flats])
 
 
-def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
+def _reduced(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
     """Reduce ``parts`` in rank order into the first one, and return it."""
-    import torch
-
     total, *rest = parts
     for part in rest:
-        if op == "sum":
-            total.add_(part)
-        else:
-            torch.maximum(total, part, out=total)
+        reduce_into(op, total, part, out=total)
     return total
 
 

@@ -42,7 +42,10 @@ def make_plan(
         tried_s: The step time measured in a trial, or 0 if there was none.
     """
     transport = specs[0].transport
-    step = pattern.costs.step_time(facts, config, all_reduce_bytes_fn(specs), transport, tried_s)
+    bytes_for = all_reduce_bytes_fn(specs)
+    step = None
+    if pattern.capabilities.splits_model:  # other predictions are too optimistic to show, except as advice
+        step = pattern.costs.step_time(facts, config, bytes_for, transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
     choices |= describe_collectives(specs)
     if config.balance == "auto":
@@ -69,7 +72,7 @@ def make_plan(
         fitting=pattern.resolver.suggested_options(facts, config),
         metric_goals=facts.metric_goals,
         members=plan_members(config, facts, pattern, transport),
-        links=pattern.costs.traffic(facts, config, all_reduce_bytes_fn(specs), transport),
+        links=pattern.costs.traffic(facts, config, bytes_for, transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=saving.describe(total_steps, config.keep)
@@ -121,15 +124,15 @@ def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
 
     Transports that choose their own algorithm, such as NCCL, are omitted.
     """
-    said: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for spec in specs:
         if spec.aside or spec.frames:  # these links carry no all-reduce
             continue
         between = len(spec.hosts) if spec.transport == cost.HIERARCHICAL else spec.world
         if spec.transport in (cost.HIERARCHICAL, *cost.MESSAGE_TRANSPORTS) and between > 1:
             name = "collective" if spec.group == WORLD else f"collective of {spec.group}"
-            said.setdefault(name, cost.describe_algorithms(between, spec.collective, spec.speed))
-    return said
+            descriptions.setdefault(name, cost.describe_algorithms(between, spec.collective, spec.speed))
+    return descriptions
 
 
 def describe_worker_limits(config: Config) -> str:

@@ -6,13 +6,14 @@ all-reduce carries each rank's loss, weight and stop flag, so that all ranks agr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
-from weft.cost import all_gather_bytes, ring_all_reduce_bytes
+from weft.config import Config
+from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.patterns.aspects import (
@@ -31,9 +32,6 @@ from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
 CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it
-
-if TYPE_CHECKING:
-    from weft.config import Config
 
 
 SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
@@ -248,7 +246,7 @@ class AllReduce(Pattern):
         self,
         facts: Facts,
         workers: int,
-        bytes_for: Callable[[int, int], int],
+        bytes_for: BytesFor,
         transport: str,
         steps: int = 0,
         buckets: Sequence[Sequence[str]] = (),
@@ -277,9 +275,9 @@ class AllReduce(Pattern):
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
-            beside = running - integers + tail
+            extra_bytes = running - integers + tail
             plan = CompressionPlan(self.compress, facts)
-            nbytes = plan.bytes_sent(beside, workers, bytes_for, transport, steps, buckets)
+            nbytes = plan.bytes_sent(extra_bytes, workers, bytes_for, transport, steps, buckets)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += (ring_all_reduce_bytes if transport == "nccl" else bytes_for)(integers, workers)
@@ -287,7 +285,7 @@ class AllReduce(Pattern):
             what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
-    def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
+    def shared_link(self, facts: Facts, workers: int, bytes_for: BytesFor, transport: str) -> LinkPlan:
         """Return the planned traffic per step when the workers share the optimizer step (``shared_step``).
 
         Each worker reads every worker's gradients for its own slice, and writes that slice of the parameters.
@@ -295,10 +293,8 @@ class AllReduce(Pattern):
         (dtype, gradients), *_ = facts.gradient_bytes.items()
         running = facts.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
-        beside = (
-            sum(b.nbytes for b in running) - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
-        )
-        nbytes = gradients + bytes_for(beside, workers)
+        extra_bytes = facts.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in facts.params))
+        nbytes = gradients + bytes_for(extra_bytes, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
         what = f"gradients ({dtype}) of the worker's slice (read) and the updated slice (written)"
@@ -347,10 +343,9 @@ class AllReduce(Pattern):
                 f"combine={self.combine.rule}: if the last batch of an epoch has examples for too few workers, that "
                 "step uses a zero gradient."
             )
-        if self.shared_step == "on" and config.workers == 1:
-            result.append("shared_step=on has no effect with one worker.")
-        if self.overlap == "on" and config.workers == 1:
-            result.append("overlap=on has no effect with one worker.")
+        for option in ("shared_step", "overlap"):
+            if getattr(self, option) == "on" and config.workers == 1:
+                result.append(f"{option}=on has no effect with one worker.")
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
         return result
@@ -369,9 +364,7 @@ class AllReduce(Pattern):
 
 
 class AllReduceCosts(CostModel[AllReduce]):
-    def traffic(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
+    def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
         pattern = self.pattern
         if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
@@ -387,9 +380,12 @@ class AllReduceCosts(CostModel[AllReduce]):
         early = 1 - 1 / len(self.pattern.buckets(facts, config))
         return early, early * BACKWARD_SHARE * (facts.step_s - facts.optimizer_s) / self.pattern.accumulate
 
+    def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
+        return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers
+
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        parts = 1 if pattern.why_not_shared(facts, workers, transport) else workers
+        parts = self.optimizer_shards(facts, workers, transport)
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1
@@ -451,14 +447,12 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         pattern = self.pattern
         if config.workers == 1:
             return {}
-        alone, after = (
-            pattern.why_not_shared(facts, config.workers, transport),
-            pattern.why_not_overlapped(facts, config, transport),
-        )
-        if alone and pattern.shared_step == "on":
-            raise unsupported_option_error("shared_step", alone, config, transport, SHARED_MEMORY_TRANSPORTS)
-        if after and pattern.overlap == "on":
-            raise unsupported_option_error("overlap", after, config, transport, OVERLAP_TRANSPORTS)
+        why_not_shared = pattern.why_not_shared(facts, config.workers, transport)
+        why_not_overlapped = pattern.why_not_overlapped(facts, config, transport)
+        if why_not_shared and pattern.shared_step == "on":
+            raise unsupported_option_error("shared_step", why_not_shared, config, transport, SHARED_MEMORY_TRANSPORTS)
+        if why_not_overlapped and pattern.overlap == "on":
+            raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
         shared = (
             f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "
             "updates one slice)"
@@ -468,6 +462,6 @@ class AllReduceResolver(OptionResolver[AllReduce]):
             "layers first)"
         )
         return {
-            "shared_step": f"off ({alone})" if alone else shared,
-            "overlap": f"off ({after})" if after else overlapped,
+            "shared_step": f"off ({why_not_shared})" if why_not_shared else shared,
+            "overlap": f"off ({why_not_overlapped})" if why_not_overlapped else overlapped,
         }

@@ -11,12 +11,13 @@ import dataclasses
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
 from weft.codecs.spec import NONE, parse
-from weft.config import PipelineChoice
+from weft.config import Config, PipelineChoice
+from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
@@ -37,7 +38,7 @@ from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.step_time_model import step_plan
-from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, link_plans
+from weft.patterns.model_parallel.forecast.step_traffic import link_plans
 from weft.patterns.model_parallel.forecast.worker_groups import groups
 from weft.patterns.model_parallel.pipeline.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
@@ -53,10 +54,6 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 )
 from weft.patterns.option_checks import check_clip_norm, why_codec_not_equivalent
 from weft.plan import LinkPlan, StepPlan
-
-if TYPE_CHECKING:
-    from weft.config import Config
-
 
 DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
-from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.preflight.loss import LoadBatch, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import seed_everything
@@ -23,7 +21,7 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 @full_precision()
 def buffer_averaging_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
 ) -> str:
     """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
 
@@ -33,12 +31,12 @@ def buffer_averaging_warning(
     """
     if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
+    chosen = spread_indices(examples, 2 * HALF)
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
-        drawn = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
-        known = [name for name in names if torch.equal(whole[name], drawn[name])]
+        reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
+        known = [name for name in names if torch.equal(whole[name], reseeded[name])]
         found = [repr(name) for name in known if not matches_reduction(whole[name], one[name], other[name])]
     except Exception:  # the task need not accept batches that the run never produces
         return ""
@@ -53,7 +51,7 @@ def buffer_averaging_warning(
 
 @full_precision()
 def microbatch_buffer_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
 ) -> str:
     """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
 
@@ -61,11 +59,11 @@ def microbatch_buffer_warning(
     """
     if examples < 2 or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
+    chosen = spread_indices(examples, 2 * HALF)
     after = partial(buffers_after, task, model, batch, names)
     try:
-        whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
-        found = [repr(name) for name in names if not matches_reduction(whole[name], in_turn[name], in_turn[name])]
+        whole, sequential = after(chosen), after(chosen[:HALF], chosen[HALF:])
+        found = [repr(name) for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
     except Exception:  # the task need not accept batches of this size
         return ""
     if not found:
@@ -89,7 +87,7 @@ def without_batch_norm(model: nn.Module, running: Collection[str]) -> list[str]:
 def buffers_after(
     task: Task,
     model: nn.Module,
-    batch: Callable[[Indices], Any],
+    batch: LoadBatch,
     names: Collection[str],
     *parts: Indices,
     seed: int = 0,
@@ -105,6 +103,6 @@ def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
     if not whole.is_floating_point():
         return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
     whole, one, other = whole.double(), one.double(), other.double()
-    apart = float((one - other).abs().max()) if one.numel() else 0.0
+    gap = float((one - other).abs().max()) if one.numel() else 0.0
     rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
-    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * apart + rounding).all())
+    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

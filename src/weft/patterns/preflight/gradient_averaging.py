@@ -6,8 +6,9 @@ its own detached value, for example, is always 1, but its gradient depends on ho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,8 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
+from weft.patterns.preflight.loss import PARTS, LoadBatch, discard_buffer_writes, preserve_model_state, spread_indices
+from weft.patterns.tolerances import base_tolerance
 from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
@@ -26,15 +28,14 @@ from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples
 
 TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
-#: The relative rounding error allowed in a gradient, in float32 and in mixed precision.
-ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
+ROUNDING = base_tolerance("preflight", "float32")
 #: These modules stay in eval mode, because they are random or use batch statistics. The plan covers them separately.
 KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
 
 @full_precision()
 def gradient_averaging_warning(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location]
 ) -> str:
     """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
 
@@ -44,7 +45,7 @@ def gradient_averaging_warning(
     first, second = PARTS[:2]
     if examples < first + second:
         return ""
-    chosen = np.random.default_rng(0).permutation(np.linspace(0, examples - 1, first + second).astype(np.int64))
+    chosen = np.random.default_rng(0).permutation(spread_indices(examples, first + second))
     parts = chosen[:first], chosen[first:], chosen
     try:
         with preserve_model_state(model), without_compilation():
@@ -64,7 +65,7 @@ def gradient_averaging_warning(
 def gradients_average(
     task: Task,
     model: nn.Module,
-    batch: Callable[[Indices], Any],
+    batch: LoadBatch,
     parts: Sequence[Indices],
     changed: Sequence[Location],
     training: bool,
@@ -81,23 +82,19 @@ def gradients_average(
     def difference_of_rerun() -> float:
         return float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) / norm
 
-    of_one, of_other, _ = (count_examples(task, each) for each in batches)
-    joined = (of_one * one + of_other * other) / (of_one + of_other)
-    error = float((both - joined).norm()) - TOLERANCE * float((one - other).norm())
+    weight_one, weight_other, _ = (count_examples(task, each) for each in batches)
+    averaged = (weight_one * one + weight_other * other) / (weight_one + weight_other)
+    error = float((both - averaged).norm()) - TOLERANCE * float((one - other).norm())
     if error <= ROUNDING * norm:
         return True
     before = random_state(model.parameters())
     noise = difference_of_rerun()
     if noise > ROUNDING and random_state(model.parameters()) != before:
         return None
-    rounding = rounding_tolerance(difference_of_rerun, base_tolerance)
+    rounding = rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight"))
     if noise > rounding:  # nondeterministic kernels stay below this, but a generator of the task's own does not
         return None
     return error <= rounding * norm
-
-
-def base_tolerance(dtype: str) -> float:
-    return ROUNDING if dtype in ("float64", "float32") else ROUNDING_OF_16_BITS
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:
