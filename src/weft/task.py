@@ -268,8 +268,10 @@ class Task(ABC):
             def num_examples(self, batch):
                 return int((batch["labels"] != -100).sum())
         """
-        made_of = recorded_examples(batch)
-        return first_length(batch) if made_of is None else made_of
+        count = recorded_examples(batch)
+        if count is None:
+            return first_length(batch)
+        return count
 
     def evaluate(self, model: torch.nn.Module, batch: Any) -> Mapping[str, tuple[float | torch.Tensor, float]]:
         """Compute sums and counts for the validation metrics of one batch.
@@ -353,11 +355,16 @@ def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
 
     Metrics with no known direction come last and map to "".
     """
-    own = dict(task.metric_goals)
-    if wrong := next((name for name, goal in own.items() if goal not in ("min", "max")), ""):
-        raise TaskError(f"{type(task).__name__}.metric_goals[{wrong!r}] is {own[wrong]!r}. Use 'min' or 'max'.")
-    names, known = list(metrics), own | {name: goal for name, goal in KNOWN_GOALS.items() if name not in own}
-    return {name: goal for name, goal in known.items() if name in names} | {n: "" for n in names if n not in known}
+    goals: dict[str, str] = dict(task.metric_goals)
+    for name, goal in goals.items():
+        if goal not in ("min", "max"):
+            raise TaskError(f"{type(task).__name__}.metric_goals[{name!r}] is {goal!r}. Use 'min' or 'max'.")
+    for name, goal in KNOWN_GOALS.items():
+        goals.setdefault(name, goal)
+    names = list(metrics)
+    for name in names:
+        goals.setdefault(name, "")
+    return {name: goal for name, goal in goals.items() if name in names}
 
 
 #: The attribute of a batch's tensors that holds (number of examples, whether the tensor itself is the batch). On the
@@ -393,38 +400,41 @@ def recorded_examples(batch: Any) -> int | None:
 
     Return None if there is no record, for example because the task sliced the batch.
     """
-    first = batch[0] if type(batch) in (list, tuple) and batch else batch  # the first item is enough for most batches
-    if is_tensor(first):
-        made_of: tuple[int | None, bool] = getattr(first, EXAMPLE_COUNT_ATTR, (None, False))
-        number, is_batch = made_of
-        if number is not None and (is_batch or first is not batch):
-            return number
-        if first is batch:
-            return None
-    if (found := _first_recorded_count(batch)) is not None:
-        return found
-    known, drawn = TENSORLESS_BATCHES.get(id(batch), (None, None))
-    return drawn if known is not None and known() is batch else None
+    count: int | None
+    if is_tensor(batch):
+        count, is_batch = getattr(batch, EXAMPLE_COUNT_ATTR, (None, False))
+        return count if is_batch else None
+    count = _first_recorded_count(batch)
+    if count is not None:
+        return count
+
+    # Python reuses ids, so check that the record belongs to this object.
+    reference, count = TENSORLESS_BATCHES.get(id(batch), (None, None))
+    if reference is not None and reference() is batch:
+        return count
+    return None
 
 
 def _first_recorded_count(value: Any) -> int | None:
     """Return the count recorded on the first tensor that has one."""
     if is_tensor(value):
-        number: int | None = getattr(value, EXAMPLE_COUNT_ATTR, (None, False))[0]
-        return number
-    return next(
-        (number for part in container_values(value) or () if (number := _first_recorded_count(part)) is not None), None
-    )
+        count: int | None = getattr(value, EXAMPLE_COUNT_ATTR, (None, False))[0]
+        return count
+    for part in container_values(value) or ():
+        count = _first_recorded_count(part)
+        if count is not None:
+            return count
+    return None
 
 
 def count_examples(task: Task, batch: Any) -> float:
     """Call ``task.num_examples`` and convert the result to a float, which can be sent to other processes."""
-    counted: Any = task.num_examples(batch)
+    count: Any = task.num_examples(batch)
     try:
-        return float(counted)
+        return float(count)
     except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
         raise TaskError(
-            f"{type(task).__name__}.num_examples returned {counted!r}. Return one number, which is how many examples "
+            f"{type(task).__name__}.num_examples returned {count!r}. Return one number, which is how many examples "
             "or tokens the loss of this batch is averaged over."
         ) from error
 

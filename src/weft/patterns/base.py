@@ -119,7 +119,13 @@ class Pattern(ABC):
 
     def worker_role(self, workers: int, does: str) -> Role:
         """Return the role of workers that run the shared training loop."""
-        return Role("worker", workers, "weft.patterns.training.loop:train", does, imports=(self.worker,))
+        return Role(
+            name="worker",
+            count=workers,
+            entry="weft.patterns.training.loop:train",
+            does=does,
+            imports=(self.worker,),
+        )
 
     def leader(self, workers: int) -> int:
         """Return the number of the process that reports results for the whole run."""
@@ -127,7 +133,8 @@ class Pattern(ABC):
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         """Return the communication groups. The first one contains all workers."""
-        return [Group(WORLD, tuple(range(workers)), sum(facts.gradient_bytes.values()) + facts.running_bytes)]
+        nbytes = sum(facts.gradient_bytes.values()) + facts.running_bytes
+        return [Group(WORLD, tuple(range(workers)), nbytes)]
 
     def check(self, facts: Facts, config: Config) -> None:
         """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""
@@ -176,10 +183,10 @@ class Pattern(ABC):
 
 def describe_failure(pattern: Pattern, workers: int) -> str:
     """Summarize what happens to a run when one of its processes dies, by role."""
-    fates = {role.name: describe_role_failure(role) for role in pattern.roles(workers)}
-    if len({*fates.values()}) == 1:
-        return next(iter(fates.values()))
-    return "; ".join(f"a {name}: {fate}" for name, fate in fates.items())
+    outcomes = {role.name: describe_role_failure(role) for role in pattern.roles(workers)}
+    if len({*outcomes.values()}) == 1:
+        return next(iter(outcomes.values()))
+    return "; ".join(f"a {name}: {outcome}" for name, outcome in outcomes.items())
 
 
 def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int) -> list[ExtraState]:
@@ -191,5 +198,6 @@ def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int
         now: The pattern of the resumed run.
         workers: The number of workers in the resumed run.
     """
-    places = {(kept.kind, kept.layout) for kept in now.recovery.extra_state(workers)}
-    return [kept for kept in saved.recovery.extra_state(saved_workers) if (kept.kind, kept.layout) not in places]
+    usable = {(state.kind, state.layout) for state in now.recovery.extra_state(workers)}
+    states = saved.recovery.extra_state(saved_workers)
+    return [state for state in states if (state.kind, state.layout) not in usable]

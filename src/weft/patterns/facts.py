@@ -255,6 +255,14 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return [b for b in self.buffers if b.running]
 
     @property
+    def param_bytes(self) -> int:
+        return sum(param.nbytes for param in self.params)
+
+    @property
+    def trainable_bytes(self) -> int:
+        return sum(param.nbytes for param in self.params if param.trainable)
+
+    @property
     def running_bytes(self) -> int:
         return sum(b.nbytes for b in self.running)
 

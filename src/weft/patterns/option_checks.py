@@ -9,7 +9,7 @@ from weft.errors import ConfigError, Incompatible
 
 
 def check_clip_norm(value: float | None) -> None:
-    if value is not None and not (value > 0 and math.isfinite(value)):
+    if value is not None and not 0 < value < math.inf:
         raise ConfigError(f"clip_norm={value} is invalid. Use a positive number, or none.")
 
 

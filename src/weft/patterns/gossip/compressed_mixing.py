@@ -46,35 +46,39 @@ class CompressedMixing:
 
     def begin(self) -> None:
         """Reset the estimates to the model in ``flat``, which must be identical on all peers."""
-        self.told = {k: self.flat.buffers[k].clone() for k in self.codecs}  # the neighbors' estimate of this peer
-        self.heard = {k: flat.clone() for k, flat in self.told.items()}  # the weighted mean of the estimates
+        self.estimate = {k: self.flat.buffers[k].clone() for k in self.codecs}  # the neighbors' estimate of this peer
+        self.mean_estimate = {
+            k: flat.clone() for k, flat in self.estimate.items()
+        }  # the weighted mean of the estimates
 
-    def mix(self, number: int, beside: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
+    def mix(
+        self, round_index: int, beside: Sequence[Tensor], in_weights: Mapping[int, float], receivers: Collection[int]
+    ) -> None:
         """Exchange compressed model differences with the neighbors, and move this peer's model toward theirs.
 
         Args:
-            number: The index of the mixing round.
+            round_index: The index of the mixing round.
             beside: Additional tensors to mix without compression.
-            takes: The mixing weight of each sender, by rank.
-            gives: The ranks that this peer sends to.
+            in_weights: The mixing weight of each sender, by rank.
+            receivers: The ranks that this peer sends to.
         """
-        keys = Keys(self.seed, number, self.link.rank)
+        keys = Keys(self.seed, round_index, self.link.rank)
         for k, codec in self.codecs.items():
-            model, told, heard = self.flat.buffers[k], self.told[k], self.heard[k]
-            given = self.link.collect(codec.encode(model - told, keys), takes, gives)
-            codec.add_to(told, given[self.link.rank], keys)
-            for rank, payload in given.items():
-                codec.add_to(heard, payload, keys._replace(rank=rank), alpha=takes[rank])
-            model.add_(heard - told, alpha=self.pull)
-        whole = [flat for k, flat in enumerate(self.flat.buffers) if k not in self.codecs]
-        self.link.mix([*beside, *whole], takes, gives)
+            model, estimate, mean_estimate = self.flat.buffers[k], self.estimate[k], self.mean_estimate[k]
+            received = self.link.collect(codec.encode(model - estimate, keys), in_weights, receivers)
+            codec.add_to(estimate, received[self.link.rank], keys)
+            for rank, payload in received.items():
+                codec.add_to(mean_estimate, payload, keys._replace(rank=rank), alpha=in_weights[rank])
+            model.add_(mean_estimate - estimate, alpha=self.pull)
+        uncompressed = [flat for k, flat in enumerate(self.flat.buffers) if k not in self.codecs]
+        self.link.mix([*beside, *uncompressed], in_weights, receivers)
 
     def state(self) -> dict[str, Any]:
         return {
             name: {str(k): flat for k, flat in flats.items()}
-            for name, flats in (("told", self.told), ("heard", self.heard))
+            for name, flats in (("told", self.estimate), ("heard", self.mean_estimate))
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        for name, flats in (("told", self.told), ("heard", self.heard)):
+        for name, flats in (("told", self.estimate), ("heard", self.mean_estimate)):
             torch._foreach_copy_(list(flats.values()), [state[name][str(k)].to(flat) for k, flat in flats.items()])

@@ -42,6 +42,5 @@ class TrackedGradient:
         return {"mean": dict(self.mean.views), "own": dict(self.own.views)}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        for name, buffers in (("mean", self.mean), ("own", self.own)):
-            for each, view in buffers.views.items():
-                view.copy_(state[name][each])
+        self.mean.load_views(state["mean"])
+        self.own.load_views(state["own"])

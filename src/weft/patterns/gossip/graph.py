@@ -19,6 +19,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -36,72 +37,78 @@ AUTO = "auto"
 DEFAULT = "base:1"
 DENSE = "regular:8"  # the default for robust rules, which need several neighbors to detect outliers
 FIXED = "exponential"  # the default with compression, which needs a static graph
-CHANGES = 64  # the number of graphs that `random` cycles through
-AGREED = 0.01  # the remaining fraction of the distance between peers that counts as consensus
+NUM_RANDOM_GRAPHS = 64  # the number of graphs that `random` cycles through
+CONSENSUS_FRACTION = 0.01  # the remaining fraction of the distance between peers that counts as consensus
 
 
-class Kind(NamedTuple):
+class GraphFamily(NamedTuple):
     """A family of graphs, such as ``ring`` or ``regular``.
 
     Attributes:
-        words: A description for messages.
-        numbers: The default of each numeric argument, or None for a required argument.
+        description: A description for messages.
+        arguments: The default of each numeric argument, or None for a required argument.
     """
 
-    words: str
-    numbers: dict[str, float | None] = {}
+    description: str
+    arguments: dict[str, float | None] = {}
 
 
 KINDS = {
-    "base": Kind("at most K partners per round, with exact consensus after a few rounds", {"K": 1}),
-    "ring": Kind("two neighbors"),
-    "torus": Kind("four neighbors on a grid that wraps around"),
-    "complete": Kind("every peer connected to every other"),
-    "star": Kind("every peer connected to the first"),
-    "regular": Kind("K fixed random neighbors", {"K": None}),
-    "smallworld": Kind("a ring with K neighbors and a fraction P of its edges rewired", {"K": 4, "P": 0.1}),
-    "exponential": Kind("the peers at distances 1, 2, 4, ..."),
-    "one-peer": Kind("one of the peers at distances 1, 2, 4, ... per round"),
-    "random": Kind("K new random partners in each round", {"K": 1}),
+    "base": GraphFamily("at most K partners per round, with exact consensus after a few rounds", {"K": 1}),
+    "ring": GraphFamily("two neighbors"),
+    "torus": GraphFamily("four neighbors on a grid that wraps around"),
+    "complete": GraphFamily("every peer connected to every other"),
+    "star": GraphFamily("every peer connected to the first"),
+    "regular": GraphFamily("K fixed random neighbors", {"K": None}),
+    "smallworld": GraphFamily("a ring with K neighbors and a fraction P of its edges rewired", {"K": 4, "P": 0.1}),
+    "exponential": GraphFamily("the peers at distances 1, 2, 4, ..."),
+    "one-peer": GraphFamily("one of the peers at distances 1, 2, 4, ... per round"),
+    "random": GraphFamily("K new random partners in each round", {"K": 1}),
 }
 
 
-class Spec(NamedTuple):
+class GraphSpec(NamedTuple):
     """A parsed graph option, such as ``regular:4`` or ``file:edges.txt``."""
 
     kind: str
-    numbers: tuple[float, ...] = ()
+    arguments: tuple[float, ...] = ()
     path: str = ""
+
+    @property
+    def degree(self) -> int:
+        """The argument K, for the families that have one."""
+        return int(self.arguments[0])
 
 
 def usages() -> list[str]:
-    return [":".join([name, *kind.numbers]) for name, kind in KINDS.items()] + [f"{FILE}:PATH"]
+    return [":".join([name, *kind.arguments]) for name, kind in KINDS.items()] + [f"{FILE}:PATH"]
 
 
-def parse(text: str) -> Spec:
+def parse(text: str) -> GraphSpec:
     kind, _, rest = text.partition(":")
     if kind == FILE and rest:
-        return Spec(FILE, path=rest)
+        return GraphSpec(FILE, path=rest)
     if kind not in KINDS:
         raise ConfigError(f"graph={text!r} is unknown. Use one of {', '.join(usages())}.")
-    names, given = KINDS[kind].numbers, rest.split(":") if rest else []
-    usage = next(usage for usage in usages() if usage.split(":")[0] == kind)
-    if len(given) > len(names):
+    defaults = KINDS[kind].arguments
+    given = rest.split(":") if rest else []
+    usage = ":".join([kind, *defaults])
+    if len(given) > len(defaults):
         raise ConfigError(f"graph={text!r} has too many arguments ({len(given)}). Use {usage}.")
-    numbers = []
-    for (name, default), word in zip(names.items(), [*given, *[""] * (len(names) - len(given))], strict=True):
+    arguments = []
+    for name, word in zip_longest(defaults, given, fillvalue=""):
         try:
-            number = float(word) if word else default
+            number = float(word) if word else defaults[name]
         except ValueError:
             number = None
         if number is None:
-            raise ConfigError(f"graph={text!r} needs a number for {name}. Use {usage} ({KINDS[kind].words}).")
+            raise ConfigError(f"graph={text!r} needs a number for {name}. Use {usage} ({KINDS[kind].description}).")
         if name == "K" and (number < 1 or not float(number).is_integer()):
             raise ConfigError(f"graph={text!r}: K={word} is invalid. Use an integer of 1 or more.")
         if name == "P" and not 0 <= number <= 1:
             raise ConfigError(f"graph={text!r}: P={word} is invalid. Use a fraction from 0 to 1.")
-        numbers.append(number)
-    return Spec(kind, tuple(numbers))
+        arguments.append(number)
+    return GraphSpec(kind, tuple(arguments))
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,14 +121,14 @@ class Graph:
     def peers(self) -> int:
         return len(self.rounds[0])
 
-    def takes(self, peer: int, number: int) -> dict[int, float]:
-        """Return the weights that ``peer`` gives to each sender, including itself, in zero-based round ``number``."""
-        row = self.rounds[number % len(self.rounds)][peer]
+    def takes(self, peer: int, round_index: int) -> dict[int, float]:
+        """Return the weights that ``peer`` gives to each sender, including itself, in a zero-based round."""
+        row = self.rounds[round_index % len(self.rounds)][peer]
         return {int(j): float(row[j]) for j in np.flatnonzero(row)}
 
-    def gives(self, peer: int, number: int) -> list[int]:
-        """Return the peers that ``peer`` sends its model to in round ``number``."""
-        column = self.rounds[number % len(self.rounds)][:, peer]
+    def gives(self, peer: int, round_index: int) -> list[int]:
+        """Return the peers that ``peer`` sends its model to in round ``round_index``."""
+        column = self.rounds[round_index % len(self.rounds)][:, peer]
         return [int(i) for i in np.flatnonzero(column) if i != peer]
 
     @cached_property
@@ -137,54 +144,59 @@ class Graph:
     @cached_property
     def is_connected(self) -> bool:
         """Whether every peer eventually reaches every other peer."""
-        links = np.eye(self.peers, dtype=bool) | np.logical_or.reduce([w != 0 for w in self.rounds])
-        for _ in range(max(1, math.ceil(math.log2(max(2, self.peers))))):
-            links = (links.astype(np.float32) @ links.astype(np.float32)) > 0
+        links = np.eye(self.peers) + np.any(self.rounds, axis=0)
+        for _ in range(self.peers.bit_length()):  # each squaring doubles the path length
+            links = (links > 0).astype(np.float32)
+            links = links @ links
         return bool(links.all())
 
     @cached_property
     def rounds_to_spread(self) -> int:
         """The worst-case number of rounds that it takes for information from one peer to reach all the others."""
         sends = [(w != 0).astype(np.float32) for w in self.rounds]
-        most = 0
-        for begin in range(len(sends)):
-            heard, count = np.eye(self.peers, dtype=np.float32), 0
-            while not heard.all():
-                heard = np.minimum(1.0, sends[(begin + count) % len(sends)] @ heard)
+        worst = 0
+        for start in range(len(sends)):
+            reached = np.eye(self.peers, dtype=np.float32)
+            count = 0
+            while not reached.all():
+                reached = np.minimum(1.0, sends[(start + count) % len(sends)] @ reached)
                 count += 1
-            most = max(most, count)
-        return most
+            worst = max(worst, count)
+        return worst
 
     @cached_property
     def rounds_to_exact_consensus(self) -> int:
         """The number of rounds until all peers hold exactly the mean, or 0 if they only converge to it gradually."""
-        product, before = np.eye(self.peers), 1.0
+        product = np.eye(self.peers)
+        previous_error = 1.0
         for count, matrix in enumerate(self.rounds, 1):
             product = matrix @ product
-            away = float(np.abs(product - 1 / self.peers).max())
-            if away < ROUNDING:
-                return count if before > 1e3 * ROUNDING else 0  # gradual convergence does not count
-            before = away
+            error = float(np.abs(product - 1 / self.peers).max())
+            if error < ROUNDING:
+                return count if previous_error > 1e3 * ROUNDING else 0  # gradual convergence does not count
+            previous_error = error
         return 0
 
     @cached_property
     def rounds_to_agree(self) -> int:
-        """The estimated number of rounds until the peers' disagreement falls to ``AGREED`` times its initial value."""
+        """The estimated number of rounds until the peers' disagreement shrinks to ``CONSENSUS_FRACTION``."""
         if self.rounds_to_exact_consensus or self.peers == 1:
             return self.rounds_to_exact_consensus
         product = np.eye(self.peers)
         for matrix in self.rounds:
             product = matrix @ product
-        left = float(np.linalg.norm(product - product.mean(axis=0), 2))
-        return math.ceil(len(self.rounds) * math.log(AGREED) / math.log(left)) if left < 1 else 0
+        contraction = float(np.linalg.norm(product - product.mean(axis=0), 2))
+        if contraction >= 1:
+            return 0
+        return math.ceil(len(self.rounds) * math.log(CONSENSUS_FRACTION) / math.log(contraction))
 
     @cached_property
-    def fewest(self) -> int:
+    def min_models(self) -> int:
         """The smallest number of models that any peer mixes in a round, including its own."""
         return min(int((w != 0).sum(axis=1).min()) for w in self.rounds)
 
     @cached_property
-    def sent(self) -> tuple[float, int]:
+    def out_degree(self) -> tuple[float, int]:
         """The mean and the maximum number of models that a peer sends per round."""
         counts = np.array([(w != 0).sum(axis=0) - (np.diag(w) != 0) for w in self.rounds])
         return float(counts.mean()), int(counts.max())
@@ -201,9 +213,9 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
         return Graph((np.ones((1, 1)),))
     graph = Graph(tuple(_rounds(spec, peers, seed)))
     if not graph.is_connected:
-        alone = ", ".join(map(str, _disconnected_peers(graph)))
+        isolated = ", ".join(map(str, _disconnected_peers(graph)))
         raise ConfigError(
-            f"graph={text!r} is not connected. These peers cannot exchange models with the rest: {alone}. Add edges "
+            f"graph={text!r} is not connected. These peers cannot exchange models with the rest: {isolated}. Add edges "
             "for them, or use a denser graph."
         )
     return graph
@@ -211,11 +223,13 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
 
 def nearest_possible(text: str, peers: int) -> str:
     """Return the graph option ``text``, or a similar option if that graph does not exist for this number of peers."""
-    kind, numbers, _ = parse(text)
-    if kind == "torus" and _height(peers) == 1:
+    spec = parse(text)
+    if spec.kind == "torus" and _height(peers) == 1:
         return "regular:4"
-    if kind in ("regular", "random") and 1 < numbers[0] < peers - 1 and peers * numbers[0] % 2:
-        return f"{kind}:{int(numbers[0]) + 1}"
+    if spec.kind in ("regular", "random"):
+        degree = spec.degree
+        if 1 < degree < peers - 1 and peers * degree % 2:  # the degrees of a graph have an even sum
+            return f"{spec.kind}:{degree + 1}"
     return text
 
 
@@ -228,69 +242,71 @@ def _disconnected_peers(graph: Graph) -> list[int]:
     """Return the peers outside the largest strongly connected component."""
     import networkx
 
-    links = np.logical_or.reduce([w != 0 for w in graph.rounds])
-    parts = networkx.strongly_connected_components(networkx.from_numpy_array(links, create_using=networkx.DiGraph))
-    largest = max(parts, key=len)
+    links = np.any(graph.rounds, axis=0)
+    directed = networkx.from_numpy_array(links, create_using=networkx.DiGraph)
+    largest = max(networkx.strongly_connected_components(directed), key=len)
     return sorted(set(range(graph.peers)) - set(largest))
 
 
-def _rounds(spec: Spec, n: int, seed: int) -> Iterable[Matrix]:
-    whole = [int(number) for number in spec.numbers]
+def _rounds(spec: GraphSpec, n: int, seed: int) -> Iterable[Matrix]:
+    """Return the mixing matrices for ``n`` peers."""
     match spec.kind:
         case "base":
-            return [partners.matrix(n) for partners in base_rounds(n, whole[0])]
+            return [partners.matrix(n) for partners in base_rounds(n, spec.degree)]
         case "exponential":
-            return [_forward(n, _distances(n))]
+            return [_circulant(n, _distances(n))]
         case "one-peer":
-            return [_forward(n, [distance]) for distance in _distances(n)]
+            return [_circulant(n, [distance]) for distance in _distances(n)]
         case "random":
-            return [_regular(n, whole[0], seed + k) for k in range(CHANGES)]
-        case "regular":
-            return [_regular(n, whole[0], seed)]
+            return [metropolis(_regular(n, spec.degree, seed + k)) for k in range(NUM_RANDOM_GRAPHS)]
         case "file":
             return [_matrix_from_edges(edges, n) for edges in read_edges(Path(spec.path), n)]
         case _:
-            return [_undirected(spec, n, seed)]
+            return [metropolis(_undirected(spec, n, seed))]
 
 
-def _undirected(spec: Spec, n: int, seed: int) -> Matrix:
+def _undirected(spec: GraphSpec, n: int, seed: int) -> networkx.Graph[int]:
     import networkx
 
-    if spec.kind == "ring":
-        return metropolis(networkx.cycle_graph(n))
-    if spec.kind == "star":
-        return metropolis(networkx.star_graph(n - 1))
-    if spec.kind == "torus":
-        height = _height(n)
-        if height == 1:
-            raise ConfigError(
-                f"graph='torus' needs a grid of at least 2 x 2 peers, but {n} peers can only form a single row. Use "
-                "graph=ring, or a number of workers that is not prime."
+    match spec.kind:
+        case "ring":
+            return networkx.cycle_graph(n)
+        case "star":
+            return networkx.star_graph(n - 1)
+        case "regular":
+            return _regular(n, spec.degree, seed)
+        case "torus":
+            height = _height(n)
+            if height == 1:
+                raise ConfigError(
+                    f"graph='torus' needs a grid of at least 2 x 2 peers, but {n} peers can only form a single row. "
+                    "Use graph=ring, or a number of workers that is not prime."
+                )
+            grid = networkx.grid_2d_graph(height, n // height, periodic=True)
+            return networkx.convert_node_labels_to_integers(grid, ordering="sorted")
+        case "smallworld" if spec.degree < n:
+            return networkx.connected_watts_strogatz_graph(
+                n,
+                k=max(2, spec.degree),
+                p=spec.arguments[1],
+                tries=1000,
+                seed=seed,
             )
-        return metropolis(
-            networkx.convert_node_labels_to_integers(
-                networkx.grid_2d_graph(height, n // height, periodic=True), ordering="sorted"
-            )
-        )
-    if spec.kind == "smallworld":
-        near, share = int(spec.numbers[0]), spec.numbers[1]
-        if near >= n:
-            return metropolis(networkx.complete_graph(n))
-        return metropolis(networkx.connected_watts_strogatz_graph(n, max(2, near), share, tries=1000, seed=seed))
-    return metropolis(networkx.complete_graph(n))
+        case _:
+            return networkx.complete_graph(n)
 
 
-def _regular(n: int, degree: int, seed: int) -> Matrix:
-    """Return the mixing matrix of a random regular graph. With degree 1 and an odd ``n``, one peer has no partner."""
+def _regular(n: int, degree: int, seed: int) -> networkx.Graph[int]:
+    """Return a random regular graph. With degree 1 and an odd ``n``, one peer has no partner."""
     import networkx
 
     if degree >= n - 1:
-        return metropolis(networkx.complete_graph(n))
+        return networkx.complete_graph(n)
     if degree == 1:
-        order = np.random.default_rng(seed).permutation(n)
+        order = np.random.default_rng(seed).permutation(n).tolist()
         pairs = networkx.empty_graph(n)
-        pairs.add_edges_from((int(a), int(b)) for a, b in order[: n - n % 2].reshape(-1, 2))
-        return metropolis(pairs)
+        pairs.add_edges_from(zip(order[::2], order[1::2]))
+        return pairs
     if n * degree % 2:
         raise ConfigError(
             f"No graph gives each of {n} peers exactly {degree} neighbors, because both numbers are odd. Use "
@@ -300,12 +316,15 @@ def _regular(n: int, degree: int, seed: int) -> Matrix:
         graph = networkx.random_regular_graph(degree, n, seed=seed + 7919 * attempt)
         if networkx.is_connected(graph):
             break
-    return metropolis(graph)
+    return graph
 
 
 def metropolis(graph: networkx.Graph[int]) -> Matrix:
     """Return the doubly stochastic Metropolis-Hastings matrix of an undirected graph (Xiao & Boyd 2004)."""
-    weights = {(i, j): 1 / (1 + max(graph.degree[i], graph.degree[j])) for i, j in graph.edges if i != j}
+    weights = {}
+    for i, j in graph.edges:
+        if i != j:
+            weights[i, j] = 1 / (1 + max(graph.degree[i], graph.degree[j]))
     return Partners(weights).matrix(graph.number_of_nodes())
 
 
@@ -313,7 +332,7 @@ def _distances(n: int) -> list[int]:
     return [1 << k for k in range(max(1, math.ceil(math.log2(n))))]
 
 
-def _forward(n: int, distances: Sequence[int]) -> Matrix:
+def _circulant(n: int, distances: Sequence[int]) -> Matrix:
     """Return the mixing matrix of a directed graph in which peer i sends to peer (i + d) % n for each distance d.
 
     All edges, and each peer's own model, have the same weight.

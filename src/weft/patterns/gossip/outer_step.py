@@ -15,13 +15,16 @@ class OuterStep:
     """The outer optimizer of a peer, which treats the model's change over one mixing round as a gradient.
 
     Args:
-        last: The parameters after the previous round, from which SGD takes its step.
+        previous: The parameters after the previous round, from which SGD takes its step.
         mixed: The parameters after this round's mixing. ``step`` overwrites them with the result.
     """
 
-    def __init__(self, outer: Outer, names: Sequence[str], last: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
-        self.names, self.mixed = names, list(mixed)
-        self.params = [nn.Parameter(tensor) for tensor in last]
+    def __init__(
+        self, outer: Outer, names: Sequence[str], previous: Mapping[str, Tensor], mixed: Mapping[str, Tensor]
+    ) -> None:
+        self.names = names
+        self.mixed = [mixed[name] for name in names]
+        self.params = [nn.Parameter(previous[name]) for name in names]
         self.optimizer = torch.optim.SGD(self.params, lr=outer.lr, momentum=outer.momentum, nesterov=outer.nesterov)
 
     @torch.no_grad()
@@ -32,8 +35,8 @@ class OuterStep:
         torch._foreach_copy_(self.mixed, [param.detach() for param in self.params])
 
     def state(self) -> dict[str, Any]:
-        kept = (self.optimizer.state[param].get("momentum_buffer") for param in self.params)
-        return {name: momentum for name, momentum in zip(self.names, kept, strict=True) if momentum is not None}
+        buffers = (self.optimizer.state[param].get("momentum_buffer") for param in self.params)
+        return {name: momentum for name, momentum in zip(self.names, buffers, strict=True) if momentum is not None}
 
     def load(self, state: Mapping[str, Any]) -> None:
         for name, param in zip(self.names, self.params, strict=True):

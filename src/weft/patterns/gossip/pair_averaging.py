@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 MAX_LAG_ROUNDS = 32  # a peer that lags by more rounds than this skips batches, which keeps the learning rates similar
 WAIT_S = 0.2
 
-Kind = Literal["offer", "answer", "barrier", "stop"]
+PairMessageKind = Literal["offer", "answer", "barrier", "stop"]
 
 
-class Header(msgspec.Struct, frozen=True, array_like=True):
+class PairHeader(msgspec.Struct, frozen=True, array_like=True):
     """The header of a message between two peers.
 
     A "barrier" message announces that the sender is waiting at ``step`` and makes no offers until all peers arrive. A
     "stop" message is a barrier that also ends the run.
     """
 
-    kind: Kind
+    kind: PairMessageKind
     step: int
 
 
@@ -59,17 +59,17 @@ class PairAveraging(Mixing):
         self.open_offer: tuple[int, float] | None = None  # the partner and the time of the offer
         self.answer: Received | None = None
         self.offers: list[Received] = []  # incoming offers, at most one per peer
-        self.at_barrier: dict[int, Header] = {}  # by rank
+        self.at_barrier: dict[int, PairHeader] = {}  # by rank
         self.stop_at: int | None = None
 
     def gradients(self, update: Update) -> Update:
-        return update if self.replica.skips else super().gradients(update)
+        return update if self.replica.is_skipping else super().gradients(update)
 
     def parameters(self, step: int) -> None:
-        if self.stop_at is None and not self.replica.skips:
+        if self.stop_at is None and not self.replica.is_skipping:
             self._receive(0.0)
             self._average(self.replica.clock_s)
-            if self.replica.ctx.stop_requested() or any(told.kind == "stop" for told in self.at_barrier.values()):
+            if self.replica.ctx.stop_requested() or any(header.kind == "stop" for header in self.at_barrier.values()):
                 self._barrier("stop")
             elif self.open_offer is not None:
                 self._check_deadline([self.open_offer[0]], self.open_offer[1], "its answer to an offer")
@@ -86,7 +86,7 @@ class PairAveraging(Mixing):
         partner = self.partners[self.num_offers % len(self.partners)]
         self.num_offers += 1
         if not self.network.loses(self.link.rank, partner, self.replica.step):
-            self._fill()
+            self._fill_buffers()
             self._post(partner, "offer", [flat.clone() for flat in self.flat.buffers])
             self.open_offer = partner, time.monotonic()
 
@@ -97,29 +97,29 @@ class PairAveraging(Mixing):
         Messages whose simulated arrival time is later than ``now_s`` stay queued.
         """
         if self.answer is not None and self.answer.due_s <= now_s:
-            self._fill()
+            self._fill_buffers()
             self._move(self.answer.sender, self.answer.tensors, -1.0)
             self.open_offer = self.answer = None
         while self.open_offer is None and self.offers and self.offers[0].due_s <= now_s:
-            sender, way, _ = self.offers.pop(0)
-            self._fill()
-            torch._foreach_sub_(way, self.flat.buffers)
-            torch._foreach_mul_(way, 0.5)
-            self._move(sender, way, 1.0)
-            self._post(sender, "answer", way)
+            sender, delta, _ = self.offers.pop(0)
+            self._fill_buffers()
+            torch._foreach_sub_(delta, self.flat.buffers)
+            torch._foreach_mul_(delta, 0.5)
+            self._move(sender, delta, 1.0)
+            self._post(sender, "answer", delta)
 
-    def _move(self, partner: int, way: list[Tensor], sign: float) -> None:
-        torch._foreach_add_(self.flat.buffers, way, alpha=sign)
-        self._take()
-        self._count({partner: 0.5})
+    def _move(self, partner: int, delta: list[Tensor], sign: float) -> None:
+        torch._foreach_add_(self.flat.buffers, delta, alpha=sign)
+        self._copy_to_model()
+        self._count_contributions({partner: 0.5})
 
-    def _barrier(self, kind: Kind) -> None:
+    def _barrier(self, kind: PairMessageKind) -> None:
         """Wait until all peers have reached the barrier and this peer has no pending exchange."""
-        replica, begun, all_ranks = self.replica, time.monotonic(), range(self.link.world)
+        replica, started_s, all_ranks = self.replica, time.monotonic(), range(self.link.world)
         for rank in all_ranks:
             if rank != self.link.rank:
                 self._post(rank, kind)
-        self.at_barrier[self.link.rank] = Header(kind, replica.step)
+        self.at_barrier[self.link.rank] = PairHeader(kind, replica.step)
         while True:
             self._average(float("inf"))
             missing = {*all_ranks} - self.at_barrier.keys()
@@ -127,33 +127,33 @@ class PairAveraging(Mixing):
                 missing = {self.open_offer[0]}
             if not missing:
                 break
-            self._check_deadline(missing, begun, "the global average")
+            self._check_deadline(missing, started_s, "the global average")
             self._receive(WAIT_S)
-        if any(told.kind == "stop" for told in self.at_barrier.values()):
-            replica.skips_to = max(told.step for told in self.at_barrier.values())
-            self.stop_at = replica.skips_to + 1  # the most advanced peer may be too far into its step to stop there
+        if any(header.kind == "stop" for header in self.at_barrier.values()):
+            replica.skip_until = max(header.step for header in self.at_barrier.values())
+            self.stop_at = replica.skip_until + 1  # the most advanced peer may be too far into its step to stop there
         self.at_barrier.clear()
 
-    def _post(self, rank: int, kind: Kind, tensors: Sequence[Tensor] = ()) -> None:
-        self.link.post(rank, msgspec.json.encode(Header(kind, self.replica.step)).decode(), tensors)
+    def _post(self, rank: int, kind: PairMessageKind, tensors: Sequence[Tensor] = ()) -> None:
+        self.link.post(rank, msgspec.json.encode(PairHeader(kind, self.replica.step)).decode(), tensors)
 
     def _receive(self, wait_s: float) -> None:
         replica = self.replica
         for sender, tag, tensors in self.link.fetch(self.flat.buffers, wait_s):
-            header = msgspec.json.decode(tag, type=Header)
+            header = msgspec.json.decode(tag, type=PairHeader)
             if header.kind in ("barrier", "stop"):
                 self.at_barrier[sender] = header
-                replica.skips_to = max(replica.skips_to, header.step)
+                replica.skip_until = max(replica.skip_until, header.step)
                 continue
-            replica.skips_to = max(replica.skips_to, header.step - MAX_LAG_ROUNDS * self.every)
+            replica.skip_until = max(replica.skip_until, header.step - MAX_LAG_ROUNDS * self.every)
             due_s = replica.clock_s + self.network.seconds(sender, self.link.rank, header.step)
             if header.kind == "offer":
                 self.offers.append(Received(sender, tensors, due_s))
             else:
                 self.answer = Received(sender, tensors, due_s)
 
-    def _check_deadline(self, ranks: Collection[int], since: float, doing: str) -> None:
-        if time.monotonic() - since > self.link.deadline_s and self.answer is None:
+    def _check_deadline(self, ranks: Collection[int], started_s: float, doing: str) -> None:
+        if time.monotonic() - started_s > self.link.deadline_s and self.answer is None:
             error = timeout_error(sorted(ranks), self.link.deadline_s, doing)
             self.link.fail(error)
             raise error

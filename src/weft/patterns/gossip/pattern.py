@@ -44,8 +44,8 @@ from weft.patterns.aspects import (
 from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.gossip.graph import (
-    AGREED,
     AUTO,
+    CONSENSUS_FRACTION,
     DEFAULT,
     DENSE,
     FIXED,
@@ -229,7 +229,7 @@ class Gossip(Pattern):
         does = "trains its own model on a local batch and mixes it with its neighbors"
         if workers == 1 or self.graph.startswith("file:"):  # a graph from a file cannot adapt to membership changes
             return (self.worker_role(workers, does),)
-        entry = "weft.patterns.gossip.membership:take_part"
+        entry = "weft.patterns.gossip.membership:run_peer"
         return (Role("worker", workers, entry, does, tolerated=True, auto_restart=True, imports=(self.worker,)),)
 
     def graph_of(self, workers: int, config: Config) -> Graph:
@@ -261,26 +261,27 @@ class Gossip(Pattern):
 
         This check runs again whenever peers join or leave.
         """
-        if not self.graph_of(config.workers, config).is_doubly_stochastic and self.rule != "push-sum":
+        graph = self.graph_of(config.workers, config)
+        if not graph.is_doubly_stochastic and self.rule != "push-sum":
             raise Incompatible(
                 f"graph={self.graph!r} has directed edges and unequal degrees, so rule={self.rule} would weight some "
                 "peers more than others. Use -o rule=push-sum, or undirected edges."
             )
         in_pairs = self.rule == "adpsgd" or (self.drop and self.rule != "push-sum")
-        if in_pairs and not self.graph_of(config.workers, config).is_symmetric:
+        if in_pairs and not graph.is_symmetric:
             lossy = f" with drop={self.drop}" if self.drop else ""
             raise Incompatible(
                 f"graph={self.graph!r} has directed edges, but rule={self.rule}{lossy} needs undirected ones. Use -o "
                 f"rule=push-sum, or graph={DEFAULT}."
             )
-        if self.compress != NONE and len(self.graph_of(config.workers, config).rounds) > 1:
+        if self.compress != NONE and len(graph.rounds) > 1:
             raise Incompatible(
                 f"compress={self.compress} needs fixed neighbors, but graph={self.graph!r} changes them in each "
                 f"round. Use -o graph={FIXED}, ring, torus, regular:K or complete."
             )
-        self._check_byzantine(config)
+        self._check_byzantine(config, graph.min_models)
 
-    def _check_byzantine(self, config: Config) -> None:
+    def _check_byzantine(self, config: Config, min_models: int) -> None:
         """Check the attack options, and that every peer has enough neighbors for the robust rule."""
         if config.attackers >= config.workers:
             raise ConfigError(
@@ -294,11 +295,10 @@ class Gossip(Pattern):
             )
         if not self.combine.robust:
             return
-        fewest = self.graph_of(config.workers, config).fewest
-        if fewest < max(3, self.combine.least):
+        if min_models < max(3, self.combine.least):
             raise ConfigError(
                 f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers in each round. With "
-                f"graph={self.chosen_graph}, at least one peer has only {fewest}, including its own. Use -o "
+                f"graph={self.chosen_graph}, at least one peer has only {min_models}, including its own. Use -o "
                 "graph=complete, more --workers, or a smaller combine.f."
             )
 
@@ -325,7 +325,7 @@ class Gossip(Pattern):
         if config.workers == 1:
             return ["A single peer has no neighbors to mix with."]
         graph = self.graph_of(config.workers, config)
-        sent = graph.sent[0] * self.mixed_bytes(facts)
+        sent = graph.out_degree[0] * self.mixed_bytes(facts)
         if rounds := graph.rounds_to_exact_consensus:
             agree = (
                 f"Without training, the peers would reach exact consensus after {rounds} mixing "
@@ -334,8 +334,8 @@ class Gossip(Pattern):
         else:
             rounds = graph.rounds_to_agree
             agree = (
-                f"Without training, the distance between peers would shrink to {AGREED:.0%} after {rounds} mixing "
-                "rounds"
+                f"Without training, the distance between peers would shrink to {CONSENSUS_FRACTION:.0%} after "
+                f"{rounds} mixing rounds"
             )
         result = [f"{agree}, with {round(rounds * sent):,} bytes sent per peer."]
         if self.rule == "adpsgd":
@@ -360,8 +360,10 @@ class Gossip(Pattern):
             "Evaluation, checkpoints and the final model use the mean of all peers. During training, each peer "
             "continues from its own model."
         )
-        hear = 1 if self.rule == "adpsgd" else graph.rounds_to_spread
-        when = "in the next mixing round" if hear == 1 else f"after {hear} mixing rounds, once it has reached all peers"
+        delay = 1 if self.rule == "adpsgd" else graph.rounds_to_spread
+        when = (
+            "in the next mixing round" if delay == 1 else f"after {delay} mixing rounds, once it has reached all peers"
+        )
         result.append(f"Ctrl-C takes effect {when}. Press it twice to stop immediately.")
         return result
 
@@ -389,27 +391,28 @@ class GossipCosts(CostModel[Gossip]):
         workers = config.workers
         if workers == 1:
             return []
-        graph, once = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
+        graph, nbytes = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
         tail = 8 * (1 + graph.rounds_to_spread)
-        mean, most = graph.sent
+        mean, most = graph.out_degree
         partners = f"{most} neighbor{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbors on average"
         often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"
-        what = f"parameters, {once:,} bytes to {partners} {often}; a global average at evaluations and checkpoints"
+        what = f"parameters, {nbytes:,} bytes to {partners} {often}; a global average at evaluations and checkpoints"
         if pattern.rule == "adpsgd":  # an offer and its answer take at least two steps
             mean, tail = min(2, pattern.every) * (workers - 1) / workers, 0
             what = (
-                f"parameters, {once:,} bytes to a neighbor whenever both are ready; a global average at evaluations "
+                f"parameters, {nbytes:,} bytes to a neighbor whenever both are ready; a global average at evaluations "
                 "and checkpoints"
             )
         total = config.total_steps(facts.train_examples)
-        full = once if pattern.compress == NONE else sum(facts.gradient_bytes.values()) + facts.running_bytes
+        full = nbytes if pattern.compress == NONE else sum(facts.gradient_bytes.values()) + facts.running_bytes
         means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
         return [
             LinkPlan(
                 members=f"neighbors among {workers} peers in the graph {pattern.chosen_graph}",
                 transport=transport,
                 bytes_per_step=round(
-                    (1 - pattern.drop) * mean * (once + tail) / pattern.every + means * bytes_for(full, workers) / total
+                    (1 - pattern.drop) * mean * (nbytes + tail) / pattern.every
+                    + means * bytes_for(full, workers) / total
                 ),
                 what=what,
             )
@@ -438,7 +441,7 @@ class GossipRecovery(Recovery[Gossip]):
 
     def byzantine_tolerance(self, config: Config) -> int:
         """Return the number of Byzantine peers that the run tolerates, wherever they are in the graph."""
-        return self.pattern.combine.bears(self.pattern.graph_of(config.workers, config).fewest)
+        return self.pattern.combine.max_byzantine(self.pattern.graph_of(config.workers, config).min_models)
 
     def sync_period(self, facts: Facts, config: Config) -> int:
         return self.pattern.every
@@ -450,11 +453,11 @@ class GossipRecovery(Recovery[Gossip]):
         pattern = self.pattern
         if workers == 1:
             return []
-        joined = f"the optimizer states of the {workers} peers are averaged"
-        apart = f"training continues from the mean of the {workers} peers' models"
+        optimizers_note = f"the optimizer states of the {workers} peers are averaged"
+        models_note = f"training continues from the mean of the {workers} peers' models"
         return [
-            ExtraState(INNER, f"{workers} of 1", joined),
-            ExtraState(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", apart),
+            ExtraState(INNER, f"{workers} of 1", optimizers_note),
+            ExtraState(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", models_note),
         ]
 
 

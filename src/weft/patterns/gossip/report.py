@@ -18,13 +18,13 @@ SIDE = 240  # the width and height of the graph drawing
 
 
 def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
-    drawn: dict[int, dict[int, str]] = {}  # by step and peer
+    images: dict[int, dict[int, str]] = {}  # by step and peer
     distances: dict[int, float] = {}  # by step
     taken: dict[tuple[int, int], tuple[int, float]] = {}  # (receiver, sender) -> (exchanges, sum of weights)
     for event in events:
         values = event.values
         if event.kind == "picture":
-            drawn.setdefault(event.step, {})[event.member] = values["png"]
+            images.setdefault(event.step, {})[event.member] = values["png"]
         elif event.kind == "agreed" and values["distance"] is not None:
             distances[values["at"]] = values["distance"]
         elif event.kind == "mixed":
@@ -32,7 +32,7 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
                 before = taken.get((event.member, giver), (0, 0.0))
                 taken[event.member, giver] = before[0] + exchanges, before[1] + weight
     if not taken:
-        return [Section("Peers", pictures=gallery(drawn))] if drawn else ()
+        return [Section("Peers", pictures=gallery(images))] if images else ()
     text = f"The graph is {name}. Lines connect peers that have exchanged models."
     if len(taken) > MOST_ROWS:
         text += f" The table shows the first {MOST_ROWS} of {len(taken)} pairs. All pairs are in events.jsonl."
@@ -46,19 +46,19 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
             charts=[Chart("Distance from the mean model, relative to its norm", "step", [line], from_zero=True)],
             tables=[Table(["peer", "received from", "exchanges", "mean weight"], rows)],
             drawings=[Drawing(f"Communication graph: {name}", draw(taken))],
-            pictures=gallery(drawn),
+            pictures=gallery(images),
         )
     ]
 
 
-def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
+def gallery(images: dict[int, dict[int, str]]) -> Sequence[Pictures]:
     """Arrange the pictures in a grid with one row per step and one column per peer."""
-    if not drawn:
+    if not images:
         return ()
-    steps = sorted(drawn)
+    steps = sorted(images)
     shown = sorted({steps[round(k * (len(steps) - 1) / (MOST_STEPS - 1))] for k in range(MOST_STEPS)})
-    peers = sorted({peer for step in shown for peer in drawn[step]})[:MOST_PEERS]
-    rows = [(f"step {step}", [drawn[step].get(peer, "") for peer in peers]) for step in shown]
+    peers = sorted({peer for step in shown for peer in images[step]})[:MOST_PEERS]
+    rows = [(f"step {step}", [images[step].get(peer, "") for peer in peers]) for step in shown]
     return [Pictures("Output of each peer's local model", [f"peer {peer}" for peer in peers], rows)]
 
 

@@ -13,43 +13,47 @@ from weft.patterns.training.byzantine import ByzantineWorkers, flattened, unflat
 
 
 class RobustMixing:
-    def __init__(self, link: Link, combine: Combine, liars: ByzantineWorkers) -> None:
-        self.link, self.combine, self.liars = link, combine, liars
+    def __init__(self, link: Link, combine: Combine, attackers: ByzantineWorkers) -> None:
+        self.link, self.combine, self.attackers = link, combine, attackers
 
     def mix(
-        self, buffers: Sequence[Tensor], begun: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]
+        self,
+        buffers: Sequence[Tensor],
+        previous: Sequence[Tensor],
+        in_weights: Mapping[int, float],
+        receivers: Collection[int],
     ) -> dict[int, float]:
         """Replace ``buffers`` with the robust aggregate of this peer's model and its neighbors' models.
 
         Args:
-            begun: This peer's model after the previous round. Simulated attacks measure updates relative to it.
-            takes: The mixing weight of each sender, by rank.
-            gives: The ranks that this peer sends its model to.
+            previous: This peer's model after the previous round. Simulated attacks measure updates relative to it.
+            in_weights: The mixing weight of each sender, by rank.
+            receivers: The ranks that this peer sends its model to.
 
         Returns:
-            The entries of ``takes`` for the peers whose models were finite.
+            The entries of ``in_weights`` for the peers whose models were finite.
         """
         own = flattened(buffers)
-        given = self.link.collect(own, takes, gives)
-        believed = self.liars.apply_attack(given, flattened(begun), self.link.rank)
-        unflatten_into(buffers, self._combined(own, believed, takes))
-        return {rank: takes[rank] for rank in believed}
+        received = self.link.collect(own, in_weights, receivers)
+        finite = self.attackers.apply_attack(received, flattened(previous), self.link.rank)
+        unflatten_into(buffers, self._combined(own, finite, in_weights))
+        return {rank: in_weights[rank] for rank in finite}
 
-    def mean_of_all(self, buffers: Sequence[Tensor]) -> None:
+    def global_aggregate(self, buffers: Sequence[Tensor]) -> None:
         """Replace ``buffers`` with the robust aggregate of all peers' models, which is identical on every peer."""
-        given = dict(enumerate(self.link.all_gather(flattened(buffers))))
-        believed = self.liars.apply_attack(given)
-        unflatten_into(buffers, self.combine(torch.stack(list(believed.values())), len(given) - len(believed)))
+        received = dict(enumerate(self.link.all_gather(flattened(buffers))))
+        finite = self.attackers.apply_attack(received)
+        unflatten_into(buffers, self.combine(torch.stack(list(finite.values())), len(received) - len(finite)))
 
     def _combined(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
         if self.combine.rule == "clip":
             return self._clipped(own, models, weights)
         if self.combine.rule == "mean":
             return own + sum((weights[rank] * (model - own) for rank, model in models.items()), torch.zeros_like(own))
-        known = len(weights) - len(models)
-        if len(models) < self.combine.least_without(known):  # too few finite models for the rule
+        excluded = len(weights) - len(models)
+        if len(models) < self.combine.least_without(excluded):  # too few finite models for the rule
             return own
-        return self.combine(torch.stack(list(models.values())), known)
+        return self.combine(torch.stack(list(models.values())), excluded)
 
     def _clipped(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
         """Move this peer's model toward its neighbors' models, limiting the influence of distant ones.
@@ -57,13 +61,13 @@ class RobustMixing:
         The difference to each neighbor is clipped to a norm of ``combine.radius`` times the median norm of these
         differences. See He et al. 2022, arXiv 2202.01545.
         """
-        ways = {rank: model - own for rank, model in models.items() if rank != self.link.rank}
-        if not ways:
+        deltas = {rank: model - own for rank, model in models.items() if rank != self.link.rank}
+        if not deltas:
             return own
-        lengths = torch.stack([torch.linalg.vector_norm(way) for way in ways.values()])
-        longest = self.combine.radius * lengths.median()
-        shares = torch.where(lengths > longest, longest / lengths, 1.0).tolist()
+        norms = torch.stack([torch.linalg.vector_norm(delta) for delta in deltas.values()])
+        max_norm = self.combine.radius * norms.median()
+        scales = torch.where(norms > max_norm, max_norm / norms, 1.0).tolist()
         result = own.clone()
-        for (rank, way), share in zip(ways.items(), shares, strict=True):
-            result.add_(way, alpha=weights[rank] * share)
+        for (rank, delta), scale in zip(deltas.items(), scales, strict=True):
+            result.add_(delta, alpha=weights[rank] * scale)
         return result

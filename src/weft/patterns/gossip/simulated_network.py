@@ -26,31 +26,33 @@ class SimulatedNetwork:
     delay_s: float
     one_way: bool
 
-    def loses(self, sender: int, receiver: int, number: int) -> bool:
-        """Return True if the message of round ``number`` is lost."""
+    def loses(self, sender: int, receiver: int, round_index: int) -> bool:
+        """Return True if the message of round ``round_index`` is lost."""
         ends = (sender, receiver) if self.one_way else sorted((sender, receiver))
-        return bool(self.drop) and sender != receiver and self._uniform("drop", number, *ends) < self.drop
+        return bool(self.drop) and sender != receiver and self._uniform("drop", round_index, *ends) < self.drop
 
-    def seconds(self, sender: int, receiver: int, number: int) -> float:
+    def seconds(self, sender: int, receiver: int, round_index: int) -> float:
         """Return the latency of a message, which is exponentially distributed."""
         if sender == receiver or not self.delay_s:
             return 0.0
-        return -self.delay_s * math.log1p(-self._uniform("delay", number, sender, receiver))
+        return -self.delay_s * math.log1p(-self._uniform("delay", round_index, sender, receiver))
 
-    def neighbors(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
-        """Return the neighbors that ``peer`` can reach in round ``number``, after simulated message loss.
+    def neighbors(self, graph: Graph, peer: int, round_index: int) -> tuple[dict[int, float], list[int]]:
+        """Return the neighbors that ``peer`` can reach in round ``round_index``, after simulated message loss.
 
         The result holds the mixing weight of each sender by rank, and the ranks that ``peer`` sends to. The weight of a
         lost message is added to its sender's own weight, which preserves the sum of all models.
         """
-        takes = {k: weight for k, weight in graph.takes(peer, number).items() if not self.loses(k, peer, number)}
-        gives = []
-        for receiver in graph.gives(peer, number):
-            if self.loses(peer, receiver, number):
-                takes[peer] = takes.get(peer, 0.0) + graph.takes(receiver, number)[peer]
+        in_weights = {
+            k: weight for k, weight in graph.takes(peer, round_index).items() if not self.loses(k, peer, round_index)
+        }
+        receivers = []
+        for receiver in graph.gives(peer, round_index):
+            if self.loses(peer, receiver, round_index):
+                in_weights[peer] = in_weights.get(peer, 0.0) + graph.takes(receiver, round_index)[peer]
             else:
-                gives.append(receiver)
-        return takes, gives
+                receivers.append(receiver)
+        return in_weights, receivers
 
     def _uniform(self, purpose: str, *key: int) -> float:
         return (key_int(self.seed, purpose, *key) >> 10) / 2**53

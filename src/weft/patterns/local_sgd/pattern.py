@@ -132,28 +132,8 @@ class LocalSGD(Pattern):
                     f"compress={self.compress} is not supported with localsgd, which has too few averaging rounds for "
                     "a warm-up. Remove the warm-up, or set it to 0."
                 )
-        if isinstance(self.within, AllReduce) and self.within.compress != NONE:
-            raise Incompatible(
-                f"within.compress={self.within.compress} is not supported, because it would only compress the fast "
-                "connections inside an island (a group of workers that synchronize at every step). Use "
-                f"compress={self.within.compress} to compress the traffic between islands."
-            )
-        if isinstance(self.within, AllReduce) and self.within.combine.robust:
-            raise Incompatible(
-                f"within.combine={self.within.combine.rule} is not supported, because local SGD treats each island (a "
-                "group of workers that synchronize at every step) as one trusted replica. Use --pattern gossip to "
-                "tolerate Byzantine workers."
-            )
-        if isinstance(self.within, AllReduce) and self.within.shared_step == "on":
-            raise Incompatible(
-                "within.shared_step=on is not supported with local SGD. It keeps one copy of the parameters in "
-                "shared memory, but workers that train independently need their own copies. Remove the option."
-            )
-        if isinstance(self.within, AllReduce) and self.within.overlap == "on":
-            raise Incompatible(
-                "within.overlap=on is not supported with local SGD, because overlapping communication with the "
-                "backward pass gains nothing among workers on the same host. Remove the option."
-            )
+        if isinstance(self.within, AllReduce):
+            _check_within(self.within)
         for name, value, least in (("every", self.every, 1), ("start", self.start, 0), ("island", self.island, 1)):
             if isinstance(value, int) and value < least:
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
@@ -226,9 +206,9 @@ class LocalSGD(Pattern):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
-        if begins := self.local_start_step(facts):
+        if start := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
-            result.append(f"Workers all-reduce gradients until step {begins}{why}, and then train independently.")
+            result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
         if facts.running:
             result.append("Running buffers (BatchNorm) are averaged in each averaging round, weighted by examples.")
         if any(p.sparse for p in facts.params):
@@ -278,6 +258,32 @@ class LocalSGD(Pattern):
         return LocalSGDResolver(self)
 
 
+def _check_within(within: AllReduce) -> None:
+    """Reject the ``AllReduce`` options that do not work within an island."""
+    if within.compress != NONE:
+        raise Incompatible(
+            f"within.compress={within.compress} is not supported, because it would only compress the fast "
+            "connections inside an island (a group of workers that synchronize at every step). Use "
+            f"compress={within.compress} to compress the traffic between islands."
+        )
+    if within.combine.robust:
+        raise Incompatible(
+            f"within.combine={within.combine.rule} is not supported, because local SGD treats each island (a "
+            "group of workers that synchronize at every step) as one trusted replica. Use --pattern gossip to "
+            "tolerate Byzantine workers."
+        )
+    if within.shared_step == "on":
+        raise Incompatible(
+            "within.shared_step=on is not supported with local SGD. It keeps one copy of the parameters in "
+            "shared memory, but workers that train independently need their own copies. Remove the option."
+        )
+    if within.overlap == "on":
+        raise Incompatible(
+            "within.overlap=on is not supported with local SGD, because overlapping communication with the "
+            "backward pass gains nothing among workers on the same host. Remove the option."
+        )
+
+
 class LocalSGDCosts(CostModel[LocalSGD]):
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return self.pattern.rounds(facts, config) / config.total_steps(facts.train_examples)
@@ -291,27 +297,26 @@ class LocalSGDCosts(CostModel[LocalSGD]):
         if pattern.island > 1 and (inside := pattern.inner.group_traffic(facts, pattern.island, bytes_for, transport)):
             islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
             who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
-            apart = round(inside.bytes_per_step * (total - pattern.local_start_step(facts)) / total)
-            result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=apart))
+            per_step = round(inside.bytes_per_step * (total - pattern.local_start_step(facts)) / total)
+            result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=per_step))
         if workers == 1:
             return result
-        running = facts.running_bytes
-        nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * round_header_numel(workers)
-        once, rounds = bytes_for(nbytes, workers), pattern.rounds(facts, config)
+        extra_bytes = facts.running_bytes + 8 * round_header_numel(workers)
+        round_bytes = bytes_for(facts.trainable_bytes + extra_bytes, workers)
+        rounds = pattern.rounds(facts, config)
         if pattern.compress != NONE:
-            beside = running + 8 * round_header_numel(workers)
-            once = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
-                beside, workers, bytes_for, transport
+            round_bytes = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
+                extra_bytes, workers, bytes_for, transport
             )
         dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
         how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
-        what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
-        sent = once * rounds
-        if (begins := pattern.local_start_step(facts)) and (
-            together := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
+        what = f"parameter deltas ({dtypes}){how}, {round_bytes:,} bytes in each of {rounds} averaging rounds"
+        sent = round_bytes * rounds
+        if (start := pattern.local_start_step(facts)) and (
+            warmup := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
         ):
-            what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes per step"
-            sent += together.bytes_per_step * begins
+            what += f"; in the first {start} steps {warmup.what} instead, {warmup.bytes_per_step:,} bytes per step"
+            sent += warmup.bytes_per_step * start
         return [
             *result,
             LinkPlan(
@@ -355,20 +360,20 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
-        apart, kept = workers // pattern.island, []
-        if apart > 1:
+        islands, states = workers // pattern.island, []
+        if islands > 1:
             who = "workers" if pattern.island == 1 else "islands"
-            joined = f"the optimizers of the {apart} {who} are merged: all resume with the mean of their states"
-            kept.append(ExtraState(INNER, f"{apart} of {pattern.island}", joined))
+            note = f"the optimizers of the {islands} {who} are merged: all resume with the mean of their states"
+            states.append(ExtraState(INNER, f"{islands} of {pattern.island}", note))
         if pattern.outer.momentum:
-            kept.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
+            states.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
         if pattern.compress != NONE and workers > 1:
-            kept.append(
+            states.append(
                 ExtraState(
                     HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas")
                 )
             )
-        return kept
+        return states
 
 
 class LocalSGDResolver(OptionResolver[LocalSGD]):

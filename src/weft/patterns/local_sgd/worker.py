@@ -20,10 +20,10 @@ def make_exchange(replica: Replica, pattern: LocalSGD) -> Exchange:
     ctx = replica.ctx
     return PeriodicAveraging(
         replica,
-        pattern.every,
-        pattern.outer,
-        pattern.local_start_step(ctx.facts),
-        ctx.groups.get(ISLAND),
-        pattern.island,
-        pattern.compress,
+        every=pattern.every,
+        outer=pattern.outer,
+        start=pattern.local_start_step(ctx.facts),
+        island=ctx.groups.get(ISLAND),
+        island_size=pattern.island,
+        compress=pattern.compress,
     )

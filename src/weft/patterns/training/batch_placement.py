@@ -37,7 +37,7 @@ class BatchPlacer:
     def __call__(self, batch: Any, examples: int) -> Any:
         placed = self._place(batch, "", (examples, isinstance(batch, Tensor)))
         if recorded_examples(placed) != examples:
-            self._note(placed, examples)
+            self._record_count(placed, examples)
         return placed
 
     def tensor(self, tensor: Tensor, name: str) -> Tensor:
@@ -57,27 +57,25 @@ class BatchPlacer:
         moved.record_stream(computes)
         return moved
 
-    def _place(self, value: Any, name: str, made_of: tuple[int, bool]) -> Any:
+    def _place(self, value: Any, name: str, tag: tuple[int, bool]) -> Any:
         if isinstance(value, Tensor):
             placed = self.tensor(value, name)
-            if (
-                getattr(placed, EXAMPLE_COUNT_ATTR, made_of) != made_of
-            ):  # the task reuses this tensor in several batches
+            if getattr(placed, EXAMPLE_COUNT_ATTR, tag) != tag:  # the task reuses this tensor in several batches
                 placed = placed.detach()
-            setattr(placed, EXAMPLE_COUNT_ATTR, made_of)
+            setattr(placed, EXAMPLE_COUNT_ATTR, tag)
             return placed
         if isinstance(value, PackedSequence):
             moved = cast(Any, value).to(device=self.device)
-            return moved._replace(data=self._place(moved.data, dotted_name(name, "data"), made_of))
+            return moved._replace(data=self._place(moved.data, dotted_name(name, "data"), tag))
         if type(value) is dict:
-            return {key: self._place(part, dotted_name(name, key), made_of) for key, part in value.items()}
+            return {key: self._place(part, dotted_name(name, key), tag) for key, part in value.items()}
         if isinstance(value, tuple) and hasattr(value, "_fields"):
-            return type(value)(*(self._place(p, dotted_name(name, k), made_of) for k, p in zip(value._fields, value)))
+            return type(value)(*(self._place(p, dotted_name(name, k), tag) for k, p in zip(value._fields, value)))
         if isinstance(value, list | tuple):
             names = (dotted_name(name, item_name(k)) for k in range(len(value)))
-            return type(value)(self._place(part, own, made_of) for part, own in zip(value, names))
+            return type(value)(self._place(part, own, tag) for part, own in zip(value, names))
         return self._with(
-            value, {k: self._place(v, dotted_name(name, k), made_of) for k, v in placeable_fields(value).items()}
+            value, {k: self._place(v, dotted_name(name, k), tag) for k, v in placeable_fields(value).items()}
         )
 
     def _with(self, value: Any, parts: Mapping[Any, Any]) -> Any:
@@ -88,18 +86,18 @@ class BatchPlacer:
         if not parts:
             moves = self.device.type != "cpu" and not isinstance(value, type) and callable(getattr(value, "to", None))
             return value.to(self.device) if moves else value
-        made = copy.copy(value)
+        result = copy.copy(value)
         if isinstance(value, Mapping):
             if getattr(value, "__dict__", None) is value:  # an attribute dict, whose keys are its attributes
-                made.__dict__ = made
+                result.__dict__ = result
             for key, part in parts.items():
-                made[key] = part
+                result[key] = part
         else:
             for key, part in parts.items():
-                object.__setattr__(made, key, part)  # also works on frozen dataclasses
-        return made
+                object.__setattr__(result, key, part)  # also works on frozen dataclasses
+        return result
 
-    def _note(self, batch: Any, examples: int) -> None:
+    def _record_count(self, batch: Any, examples: int) -> None:
         """Record the number of examples in a global table, for a batch that has no tensor to store the number on.
 
         If the batch cannot be weakly referenced, such as a plain list of strings, the record lasts only until the next

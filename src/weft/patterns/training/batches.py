@@ -62,9 +62,9 @@ class BatchLoader(BatchCollator):
         if self.place.device.type != "cpu":  # the dataset may be on the GPU too
             return self.place([torch.index_select(t, 0, index.to(t.device)) for t in self.tensors], len(indices))
         batch = [torch.index_select(t, 0, index) for t in self.tensors]
-        made_of = (len(indices), False)
+        tag = (len(indices), False)
         for tensor in batch:
-            setattr(tensor, EXAMPLE_COUNT_ATTR, made_of)
+            setattr(tensor, EXAMPLE_COUNT_ATTR, tag)
         return batch
 
     def of(self, examples: list[Any]) -> Any:

@@ -56,8 +56,8 @@ class ByzantineWorkers:
         attackers = [member for member in received if member in self.members and member != receiver]
         if len(attackers) < len(received) and attackers and self.attack in ATTACKS:
             honest = torch.stack([tensor for member, tensor in received.items() if member not in attackers])
-            lie = ATTACKS[self.attack](honest if origin is None else honest - origin, len(attackers))
-            received |= dict.fromkeys(attackers, lie if origin is None else lie + origin)
+            malicious = ATTACKS[self.attack](honest if origin is None else honest - origin, len(attackers))
+            received |= dict.fromkeys(attackers, malicious if origin is None else malicious + origin)
         return {member: tensor for member, tensor in received.items() if bool(tensor.isfinite().all())}
 
     def training_set(self, train: Any, member: int) -> Any:
@@ -77,12 +77,12 @@ def with_flipped_labels(train: Any, only: Tensor | None = None) -> TensorDataset
             f"attack={LABEL_FLIP} requires a training set of the form TensorDataset(inputs, classes). Use another "
             "attack, such as sign_flip."
         )
-    false = labels.max() - labels
+    flipped = labels.max() - labels
     if only is not None:
         labels_out = labels.clone()
-        labels_out[only] = false[only]
-        false = labels_out
-    return TensorDataset(*train.tensors[:-1], false)
+        labels_out[only] = flipped[only]
+        flipped = labels_out
+    return TensorDataset(*train.tensors[:-1], flipped)
 
 
 def flattened(buffers: Sequence[Tensor]) -> Tensor:

@@ -137,7 +137,7 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
     return {"state": states, "param_groups": groups}
 
 
-class Part(NamedTuple):
+class CompressedSlice(NamedTuple):
     """The tensors of one dtype in one bucket, which are compressed together."""
 
     bucket: int
@@ -169,7 +169,7 @@ class CompressedBuffers(FlatBuffers):
         super().__init__(params, link, first=large, buckets=buckets)
         self.link, self.seed = link, seed
         self.num_compressed = len({p.dtype for p in large.values()})
-        self.parts: list[Part] = []
+        self.parts: list[CompressedSlice] = []
         for (bucket, names), k in product(enumerate(self.buckets), range(self.num_compressed)):
             if own := [name for name in names if self.places[name][0] == k]:
                 feedback = build(
@@ -180,7 +180,7 @@ class CompressedBuffers(FlatBuffers):
                     momentum=momentum,
                     warmup=spec.warmup(steps),
                 )
-                self.parts.append(Part(bucket, k, own, feedback))
+                self.parts.append(CompressedSlice(bucket, k, own, feedback))
         #: The uncompressed buffers. Their momentum is applied after the exchange, as the optimizer would apply it.
         self.whole = self.buffers[self.num_compressed :]
         self.moments = [RunningMomentum(momentum, flat) for flat in self.whole] if momentum is not None else []

@@ -104,25 +104,22 @@ class CompressionPlan:
         if not self.large:
             return [f"{name}: {TOO_SMALL}."]
         result = []
-        optimizer, momentum, stays = (
-            self.facts.optimizer.name,
-            self.facts.optimizer.momentum,
-            self.facts.optimizer.why_no_momentum,
-        )
+        optimizer = self.facts.optimizer
         if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
             result.append(
                 f"{name} sends {compressed:,} bytes, compared with {whole:,} without compression. Remove it, or "
                 "compress more strongly."
             )
         if self.takes_momentum:
-            assert momentum is not None
+            assert optimizer.momentum is not None
             result.append(
-                f"{optimizer}'s momentum of {momentum[0]:g} is applied before {self.spec.name}, not after it."
+                f"{optimizer.name}'s momentum of {optimizer.momentum[0]:g} is applied before {self.spec.name}, "
+                "not after it."
             )
         elif self.of_gradients and self.spec.takes_momentum:
             result.append(
                 f"{name} works better with momentum applied before compression, but that is not possible with "
-                f"{optimizer}: {stays}."
+                f"{optimizer.name}: {optimizer.why_no_momentum}."
             )
         return result
 

@@ -109,42 +109,41 @@ class StreamFeed:
     def __init__(
         self, dataset: IterableDataset[Any], batch: int, rank: int, world: int, seed: int, batches: BatchLoader
     ) -> None:
-        self.dataset, self.size, self.rank, self.world, self.seed, self.batches = (
-            dataset,
-            batch,
-            rank,
-            world,
-            seed,
-            batches,
-        )
+        self.dataset = dataset
+        self.size = batch
+        self.rank = rank
+        self.world = world
+        self.seed = seed
+        self.batches = batches
         #: The examples per epoch. For a stream without a length, it is None until the first epoch ends.
         self.num_examples = length_of(dataset)
-        self.epoch, self.drawn = 0, 0
+        self.epoch, self.position = 0, 0
         self._bounds: Sequence[int] = range(world + 1)
         self._iterator: Iterator[Any] | None = None
         self._newest: list[Any] = []  # the global batch
         self._first = 0  # its position in the epoch
         self._restored = False
+        self.missing = batches.missing
 
     def next(self) -> Draw:
         examples = self._pull(self.size)
-        if not examples and self.drawn:
+        if not examples and self.position:
             self._end_epoch()
             examples = self._pull(self.size)
         if not examples:
             raise DataError(f"{name_of(self.dataset)} yielded no examples in epoch {self.epoch + 1}.")
         begin, end = part_of(len(examples), self._bounds, self.rank)
-        self._newest, self._first = examples, self.drawn
+        self._newest, self._first = examples, self.position
         draw = Draw(
-            np.arange(self.drawn + begin, self.drawn + end),
+            np.arange(self.position + begin, self.position + end),
             len(examples),
             self.epoch,
-            len(examples) < self.size or self.drawn + len(examples) == self.num_examples,
+            len(examples) < self.size or self.position + len(examples) == self.num_examples,
         )
-        self.drawn += len(examples)
+        self.position += len(examples)
         if draw.last:
             self._end_epoch()
-        elif self.num_examples is not None and self.drawn > self.num_examples:
+        elif self.num_examples is not None and self.position > self.num_examples:
             raise self._too_long_error(self.num_examples)
         return draw
 
@@ -153,9 +152,6 @@ class StreamFeed:
 
     def companion(self, index: int) -> int:
         return opposite(index, self._first, len(self._newest))
-
-    def missing(self, batch: Any) -> str:
-        return self.batches.missing(batch)
 
     def spares(self) -> Iterator[Any]:
         count = len(self._newest)
@@ -172,22 +168,22 @@ class StreamFeed:
             "num_examples": self.num_examples,
             "seed": self.seed,
             "epoch": self.epoch,
-            "drawn": self.drawn,
+            "drawn": self.position,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        mine = self.state_dict()
+        current = self.state_dict()
         for what in ("stream", "batch", "seed"):
-            if state.get(what) != mine[what]:
+            if state.get(what) != current[what]:
                 raise ConfigError(
                     f"Cannot resume the data stream: the checkpoint was saved with {what}={state.get(what)!r}, but "
-                    f"this run has {what}={mine[what]!r}. Resume with the original {what}, or start a new run."
+                    f"this run has {what}={current[what]!r}. Resume with the original {what}, or start a new run."
                 )
         self.num_examples = state["num_examples"] if self.num_examples is None else self.num_examples
-        self.epoch, self.drawn, self._iterator = state["epoch"], state["drawn"], None
+        self.epoch, self.position, self._iterator = state["epoch"], state["drawn"], None
 
     def stream_state(self) -> Any:
-        return cast(Any, self.dataset).state_dict() if self.drawn and is_stateful(self.dataset) else None
+        return cast(Any, self.dataset).state_dict() if self.position and is_stateful(self.dataset) else None
 
     def load_stream_state(self, state: Any) -> None:
         if state is not None:
@@ -199,7 +195,7 @@ class StreamFeed:
         """Read up to ``count`` more examples of this epoch."""
         if self._iterator is None:
             self._iterator = self._begin()
-        return self._read_seeded(self._iterator, self.drawn, count)
+        return self._read_seeded(self._iterator, self.position, count)
 
     def _begin(self) -> Iterator[Any]:
         if not self._restored:
@@ -208,9 +204,9 @@ class StreamFeed:
             seed_everything(key_int(self.seed, "stream", self.epoch))
             iterator = iter(self.dataset)
         if not self._restored:
-            for place in range(0, self.drawn, self.size):  # skip ahead with the same reads and seeds as before
-                if len(self._read_seeded(iterator, place, min(self.size, self.drawn - place))) == 0:
-                    raise self._too_short_error(place)
+            for offset in range(0, self.position, self.size):  # skip ahead with the same reads and seeds as before
+                if len(self._read_seeded(iterator, offset, min(self.size, self.position - offset))) == 0:
+                    raise self._too_short_error(offset)
         self._restored = False
         return iterator
 
@@ -218,18 +214,18 @@ class StreamFeed:
         if hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(self.epoch)
 
-    def _read_seeded(self, iterator: Iterator[Any], place: int, count: int) -> list[Any]:
+    def _read_seeded(self, iterator: Iterator[Any], offset: int, count: int) -> list[Any]:
         with preserve_host_rng():
-            seed_everything(key_int(self.seed, "stream", self.epoch, place))
+            seed_everything(key_int(self.seed, "stream", self.epoch, offset))
             return list(islice(iterator, count))
 
     def _end_epoch(self) -> None:
-        if self.num_examples is not None and self.drawn < self.num_examples:
-            raise self._too_short_error(self.drawn)
-        if self.num_examples is not None and (self.drawn > self.num_examples or self._pull(1)):
+        if self.num_examples is not None and self.position < self.num_examples:
+            raise self._too_short_error(self.position)
+        if self.num_examples is not None and (self.position > self.num_examples or self._pull(1)):
             raise self._too_long_error(self.num_examples)
-        self.num_examples = self.num_examples or self.drawn
-        self.epoch, self.drawn, self._iterator = self.epoch + 1, 0, None
+        self.num_examples = self.num_examples or self.position
+        self.epoch, self.position, self._iterator = self.epoch + 1, 0, None
 
     def _too_long_error(self, expected: int) -> DataError:
         return DataError(
@@ -238,10 +234,10 @@ class StreamFeed:
             "dataset's __len__, or make it yield the same number of examples in every epoch."
         )
 
-    def _too_short_error(self, place: int) -> DataError:
-        expected = self.num_examples or self.drawn
+    def _too_short_error(self, offset: int) -> DataError:
+        expected = self.num_examples or self.position
         return DataError(
-            f"{name_of(self.dataset)} ended after {place} of the expected {expected} examples in epoch "
+            f"{name_of(self.dataset)} ended after {offset} of the expected {expected} examples in epoch "
             f"{self.epoch + 1}. Weft takes the epoch size from __len__ or from an earlier epoch. Fix the dataset's "
             "__len__, or make it yield the same examples in every epoch."
         )
@@ -289,19 +285,21 @@ def report_once(ctx: Context, text: str) -> None:
     ctx.emit("warning", text=text, once=True)
 
 
-def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
+def make_feed(train: Any, ctx: Context, relabeled: Any = None) -> Feed:
     """Create this rank's training feed.
 
-    If ``taught`` is given, examples are loaded from it instead of ``train``. Label-flipping attackers pass their
+    If ``relabeled`` is given, examples are loaded from it instead of ``train``. Label-flipping attackers pass their
     relabeled copy of the training set here.
     """
     config, index = ctx.config, ctx.facts.indexes.get("training")
-    place = (
-        ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
-        ctx.pattern.workload.num_local_batches(ctx.world),
+    workload = ctx.pattern.workload
+    where = (
+        config.batch,
+        workload.local_batch_of(ctx.rank, ctx.world),
+        workload.num_local_batches(ctx.world),
+        config.seed,
     )
-    where = (config.batch, *place, config.seed)
-    dataset = as_indexable(train if taught is None else taught, index, partial(report_once, ctx))
+    dataset = as_indexable(train if relabeled is None else relabeled, index, partial(report_once, ctx))
     batches = BatchLoader(dataset, ctx.task, ctx.device, ctx.facts.casting)
     if isinstance(train, Shards):
         assert index is not None
@@ -309,6 +307,6 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
     if isinstance(train, IterableDataset):
         return StreamFeed(train, *where, batches)
     # With clients, the partition has already been applied to them.
-    partitioner = parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
+    partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
     groups = groups_of(train, ctx.task, partitioner)
     return IndexedFeed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)

@@ -17,12 +17,14 @@ from weft.patterns.facts import Facts
 CPU_ONLY_LINKS = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
 
 
-class Choice(NamedTuple):
+class DeviceChoice(NamedTuple):
     device: torch.device
     why: str  # for the plan
 
 
-def choose_device(config: Config, pattern: Pattern | None = None, workers: int = 1, shared: bool = True) -> Choice:
+def choose_device(
+    config: Config, pattern: Pattern | None = None, workers: int = 1, shared: bool = True
+) -> DeviceChoice:
     """Choose between CPU and GPU for the workers on this host.
 
     With ``device="auto"``, GPUs are used if the pattern and the transport support them and every worker can have its
@@ -34,13 +36,15 @@ def choose_device(config: Config, pattern: Pattern | None = None, workers: int =
     """
     is_needed = config.device == "cuda" or config.link == "nccl"
     if config.device == "cpu":
-        return Choice(torch.device("cpu"), "requested")
+        return DeviceChoice(torch.device("cpu"), "requested")
     num = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if is_needed:
         _check_gpus(config, num, workers, shared)
-        return Choice(torch.device("cuda"), "requested" if config.device == "cuda" else "auto: link nccl requires GPUs")
+        return DeviceChoice(
+            torch.device("cuda"), "requested" if config.device == "cuda" else "auto: link nccl requires GPUs"
+        )
     why = _why_not_gpu(config, pattern, num, workers, shared)
-    return Choice(torch.device("cpu" if why or not num else "cuda"), f"auto: {why}" if why else "auto")
+    return DeviceChoice(torch.device("cpu" if why or not num else "cuda"), f"auto: {why}" if why else "auto")
 
 
 def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:

@@ -29,12 +29,12 @@ class DivergenceCheck:
         Pass ``has_copy=False`` if the workers do not each hold their own full copy of the parameters. Only the
         hyperparameters are compared in that case.
         """
-        self.replica, self.has_copy, self.begun = replica, has_copy, replica.step
+        self.replica, self.has_copy, self.first_step = replica, has_copy, replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
         self.has_warned = False
 
     def is_due(self) -> bool:
-        updates = self.replica.step - self.begun
+        updates = self.replica.step - self.first_step
         return updates > 0 and updates & (updates - 1) == 0
 
     @torch.no_grad()
@@ -60,12 +60,12 @@ class DivergenceCheck:
         A mismatch within the first ``EARLY_UPDATES`` updates raises TaskError. A later mismatch emits one warning.
         """
         rounding = max(torch.finfo(p.dtype).eps for p in self.replica.params.values()) if self.has_copy else 1e-12
-        apart = max(sums) - min(sums)
+        spread = max(sums) - min(sums)
         if (
             not self.is_due()
             or self.has_warned
-            or not math.isfinite(apart)
-            or apart <= TOLERANCE_EPS * rounding * self.size
+            or not math.isfinite(spread)
+            or spread <= TOLERANCE_EPS * rounding * self.size
         ):
             return
         replica, updates = self.replica, self.replica.step
@@ -77,7 +77,7 @@ class DivergenceCheck:
             "also modify its parameters based on the local batch (max_norm, or a layer initialized from its first "
             "batch)."
         )
-        if updates - self.begun <= EARLY_UPDATES:
+        if updates - self.first_step <= EARLY_UPDATES:
             raise TaskError(
                 f"{text} Make the update depend only on the gradients and the step count, or use --workers 1."
             )

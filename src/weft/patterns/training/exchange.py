@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.patterns.context import Context, Resume, StepReport
-from weft.patterns.training.attributes.saved_attributes import SavedAttributes
+from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.collected_gradients import dense
 from weft.patterns.training.running_buffers import ModelBuffers
 from weft.patterns.update import Update
@@ -67,6 +67,11 @@ class WorkerModel:
     def names(self) -> Sequence[str]:
         """The names of all trainable parameters, whichever process holds them."""
         return list(self.params)
+
+    def own_state(self) -> dict[str, Any]:
+        """Return the state that differs between workers that step their optimizers independently."""
+        attributes = self.attributes.state() if self.attributes is not None else None
+        return {"optimizer": self.optimizer_state(), ATTRIBUTES: attributes}
 
     def non_finite_parameters(self) -> list[str]:
         """Return the names of this worker's trainable parameters that contain NaN or infinity.

@@ -44,9 +44,8 @@ class FlatBuffers:
         kinds = {n: (n not in self.first, str(p.dtype)) for n, p in params.items()}
         for kind in sorted(set(kinds.values())):
             members = {n: p for n, p in params.items() if kinds[n] == kind}
-            dtype = next(iter(members.values())).dtype
-            device = next(iter(members.values())).device
-            flat = flat_buffer(link, sum(p.numel() for p in members.values()), dtype, device)
+            like = next(iter(members.values()))
+            flat = flat_buffer(link, sum(p.numel() for p in members.values()), like.dtype, like.device)
             self.buffers.append(flat)
             offset = 0
             for name, p in members.items():
@@ -65,6 +64,19 @@ class FlatBuffers:
             if own := [name for name in names if self.places[name][0] == k]:
                 slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
         return slices
+
+    def copy_from(self, tensors: Mapping[str, Tensor]) -> None:
+        """Fill the buffers from ``tensors``, which must be in the order of ``views``."""
+        torch._foreach_copy_(list(self.views.values()), list(tensors.values()))
+
+    def copy_to(self, tensors: Mapping[str, Tensor]) -> None:
+        """Overwrite ``tensors``, which must be in the order of ``views``."""
+        torch._foreach_copy_(list(tensors.values()), list(self.views.values()))
+
+    def load_views(self, saved: Mapping[str, Tensor]) -> None:
+        """Fill the buffers from a checkpoint, whose tensors may be in any order and on any device."""
+        for name, view in self.views.items():
+            view.copy_(saved[name])
 
     def by_name(self, flats: Sequence[Tensor]) -> dict[str, Tensor]:
         """Return per-parameter views of ``flats``, which must have the same layout as ``buffers``."""

@@ -55,11 +55,11 @@ class RunningBuffers:
             only: If given, only the running buffers with these names are synchronized.
         """
         self.link = link
-        joined = {n: b for n, b in replica.running.items() if only is None or n in only}
-        self.number = len(joined)
-        self.floats = [b for b in joined.values() if b.is_floating_point()]
-        self.integers = [b for b in joined.values() if not b.is_floating_point()]
-        self.elsewhere = [b for n, b in joined.items() if n in elsewhere]
+        synced = {n: b for n, b in replica.running.items() if only is None or n in only}
+        self.number = len(synced)
+        self.floats = [b for b in synced.values() if b.is_floating_point()]
+        self.integers = [b for b in synced.values() if not b.is_floating_point()]
+        self.elsewhere = [b for n, b in synced.items() if n in elsewhere]
         self.has_examples = True
         device = replica.ctx.device
         self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
@@ -95,9 +95,14 @@ class RunningBuffers:
                 queue.all_reduce(self.integers, op="max")
                 queue.join()
         if self.floats:
-            if correction != 1.0:
-                torch._foreach_mul_(self.staged, correction)
+            multiply(self.staged, correction)
             torch._foreach_copy_(self.floats, self.staged)
+
+    def all_reduce(self, scale: float, correction: float) -> None:
+        """Synchronize the buffers in a collective of their own. See ``stage`` and ``take`` for the arguments."""
+        if staged := self.stage(scale):
+            self.link.all_reduce(staged)
+        self.take(correction)
 
 
 def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
@@ -105,7 +110,7 @@ def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
 
     This is a collective, so all ranks must call it together.
     """
-    names = sorted({name for told in all_gather_object(link, list(replica.late_buffers)) for name in told})
+    names = sorted({name for announced in all_gather_object(link, list(replica.late_buffers)) for name in announced})
     add_running_buffers(replica, names)
     return names
 
@@ -114,8 +119,8 @@ def add_running_buffers(replica: WorkerModel, names: Collection[str]) -> None:
     """Add ``names`` to the synchronized buffers. All workers must pass the same names."""
     replica.buffers.follow(names)
     replica.late_buffers = ()
-    joined = {*replica.running, *names}
-    replica.running = {n: b for n, b in replica.model.named_buffers() if n in joined}
+    synced = {*replica.running, *names}
+    replica.running = {n: b for n, b in replica.model.named_buffers() if n in synced}
 
 
 def zero_weight_error(weight: float, when: str) -> TaskError:
@@ -164,9 +169,7 @@ class GradientAllReduce(Exchange):
         From the next step on, these buffers are sent with the gradients.
         """
         late = self._make_running(sync_late_buffers(self.replica, self.link))
-        if staged := late.stage(scale):
-            self.link.all_reduce(staged)
-        late.take(correction)
+        late.all_reduce(scale, correction)
 
     def _make_buffers(self) -> FlatBuffers:
         replica, compress = self.replica, self.compress
@@ -199,8 +202,8 @@ class GradientAllReduce(Exchange):
         self._fill_buffers(update)
         self.tail.zero_()
         stop = request_flags(replica.ctx)
-        is_whole = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
-        late = float(len(replica.late_buffers)) if is_whole else 0.0
+        is_global = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
+        late = float(len(replica.late_buffers)) if is_global else 0.0
         own = (
             update.weight,
             replica.report.losses[0],
@@ -221,14 +224,14 @@ class GradientAllReduce(Exchange):
 
         self._exchange([*staged, self.tail])
 
-        weights, losses, stops, seconds, late_buffers, sums = self.rows.T.tolist()
+        weights, losses, flags, seconds, late_buffers, sums = self.rows.T.tolist()
         if self.divergence_check is not None:
             self.divergence_check.compare(sums)
         replica.report.losses, replica.report.weights = losses, weights
         replica.report.skew_s = max(seconds) - seconds[rank]
-        if is_whole:
+        if is_global:
             replica.rebalance(seconds)
-        self.agree(stops)
+        self.agree(flags)
         if not sum(weights) and self.link.world < replica.ctx.world:
             return Update({}, 0.0, update.version)  # this island got no examples from a short batch
         self._check(losses, weights)
@@ -353,5 +356,5 @@ class GradientAllReduce(Exchange):
     def _gather(self, rows: Rows, correction: float) -> Rows:
         indices: Tensor = torch.cat(self.link.all_gather(rows.indices))
         values = torch.cat(self.link.all_gather(rows.values)) * correction
-        joined = torch.sparse_coo_tensor(indices[None], values, rows.shape, check_invariants=False).coalesce()
-        return Rows(joined.indices()[0], joined.values(), rows.shape)
+        synced = torch.sparse_coo_tensor(indices[None], values, rows.shape, check_invariants=False).coalesce()
+        return Rows(synced.indices()[0], synced.values(), rows.shape)

@@ -20,9 +20,7 @@ from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
-from weft.patterns.training.replica import (
-    Replica,
-)
+from weft.patterns.training.replica import Replica
 from weft.patterns.training.traffic_meter import Meter
 
 MEMORY_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
@@ -46,11 +44,15 @@ def train(ctx: Context) -> Iterator[SafePoint]:
 def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoint]:
     """Train from the replica's current step to the end, and yield a safe point after each update."""
 
-    def parts() -> dict[str, Any]:
+    def checkpoint_parts() -> dict[str, Any]:
         exchange.flush()
-        state = replica.state() | {"exchange": exchange.state()}
-        own = {part_of(ctx.rank): exchange.own_state()} if ctx.rank in exchange.writers else {}
-        return own | ({COMMON_PART: state | own.get(COMMON_PART, {})} if ctx.rank == 0 else {})
+        common = replica.state() | {"exchange": exchange.state()}
+        result = {}
+        if ctx.rank in exchange.writers:
+            result[part_of(ctx.rank)] = exchange.own_state()
+        if ctx.rank == 0:
+            result[COMMON_PART] = common | result.get(COMMON_PART, {})
+        return result
 
     def evaluate() -> dict[str, float]:
         exchange.flush()
@@ -58,45 +60,64 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.check_task("evaluate")
         return metrics
 
-    at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(step_on_scores, replica.schedule))
-    memory, watched = replica.memory, min(ctx.total_steps, replica.step + MEMORY_STEPS)
+    def has_ended() -> bool:
+        return replica.step == ctx.total_steps or bool(replica.why_ended)
+
+    def safe_point(report: StepReport) -> SafePoint:
+        return SafePoint(
+            version=replica.step,
+            stop=exchange.stop,
+            snapshot=exchange.snapshot,
+            ended=ended,
+            why_ended=replica.why_ended,
+            report=report,
+            parts=checkpoint_parts,
+            joint=bool(exchange.writers),
+            meta=replica.meta,
+            evaluate=evaluate,
+            scored=step_schedule,
+        )
+
+    step_schedule = partial(step_on_scores, replica.schedule)
+    memory = replica.memory
+    last_memory_step = min(ctx.total_steps, replica.step + MEMORY_STEPS)
     # A split model has its own settings, and in-process workers share the allocator with the user's program.
     tunes_allocator = not ctx.pattern.capabilities.splits_model and ctx.config.cluster != "inprocess"
     with contextlib.closing(exchange):
-        ended = replica.step == ctx.total_steps or bool(replica.why_ended)
+        ended = has_ended()
         # The run may have resumed before this step's evaluation, pause or stop.
         if ended or ctx.scoreboard.is_due(replica.step) or 0 < ctx.pause_at == replica.step:
-            yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point, why_ended=replica.why_ended)
+            yield safe_point(StepReport())
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
         while not ended:
             meter.begin()
-            report, exchange.snapshot = StepReport(), False
-            replica.report = report
+            report = replica.report = StepReport()
+            exchange.snapshot = False
             if memory is not None:
                 memory.begin()
+
+            # Run forward and backward on the local batch, and exchange the gradients.
             update = exchange.gradients(replica.gradients())
             if ctx.watch is not None:
                 ctx.watch(replica, exchange, update)
+
+            # Step the optimizer, and exchange the parameters.
             replica.apply(update)
             del update  # free these gradients before the next step allocates its own
             exchange.parameters(replica.step)
-            ended = replica.step == ctx.total_steps or bool(replica.why_ended)
+            ended = has_ended()
             if ended or exchange.stop:
                 exchange.flush()
+
+            # Record traffic, and peak memory during the first steps.
             meter.end(report)
             if memory is not None:
                 memory.end()
-                if ended or exchange.stop or replica.step == watched:
+                if ended or exchange.stop or replica.step == last_memory_step:
                     report.memory = (memory.peak_bytes, memory.held_bytes)
                     memory = None
-            if replica.step == watched and tunes_allocator:
+            if replica.step == last_memory_step and tunes_allocator:
                 reuse_memory_between_steps(ctx.device.type, ctx.config.pattern)
-            yield SafePoint(
-                replica.step,
-                exchange.stop,
-                ended,
-                report,
-                *at_safe_point,
-                snapshot=exchange.snapshot,
-                why_ended=replica.why_ended,
-            )
+
+            # The runtime may evaluate, save or stop here.
+            yield safe_point(report)

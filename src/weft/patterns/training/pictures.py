@@ -30,17 +30,17 @@ def emit_picture(ctx: Context, task: Task, model: nn.Module) -> None:
 
 @torch.no_grad()
 def picture_of(task: Task, model: nn.Module) -> str:
-    drawn = task.picture(model)
-    if not isinstance(drawn, Tensor) or drawn.dim() not in (2, 3) or (drawn.dim() == 3 and drawn.shape[2] != 3):
-        got = f"a value of type {type(drawn).__name__}"
-        if isinstance(drawn, Tensor):
-            got = f"a tensor of shape {tuple(drawn.shape)}"
+    image = task.picture(model)
+    if not isinstance(image, Tensor) or image.dim() not in (2, 3) or (image.dim() == 3 and image.shape[2] != 3):
+        got = f"a value of type {type(image).__name__}"
+        if isinstance(image, Tensor):
+            got = f"a tensor of shape {tuple(image.shape)}"
         raise TaskError(
             f"{type(task).__name__}.picture returned {got}. Return a tensor of shape (height, width) for grayscale or "
             "(height, width, 3) for color, with values from 0 to 1."
         )
-    step = -(-max(drawn.shape[:2]) // MAX_SIDE)
-    pixels = drawn[::step, ::step].detach().cpu().float().nan_to_num().clamp(0, 1).mul(255).round().to(torch.uint8)
+    step = -(-max(image.shape[:2]) // MAX_SIDE)
+    pixels = image[::step, ::step].detach().cpu().float().nan_to_num().clamp(0, 1).mul(255).round().to(torch.uint8)
     return base64.b64encode(png(pixels)).decode()
 
 

@@ -24,7 +24,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.context import Context
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.attributes.extra_state import place_extra_state
-from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
+from weft.patterns.training.attributes.saved_attributes import SavedAttributes
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_loss
 from weft.patterns.training.byzantine import ByzantineWorkers
@@ -74,10 +74,8 @@ class Replica(WorkerModel):
         config, task = ctx.config, ctx.task
         self.task, self.chain = task, list(chain)
         self.accumulate = self.pieces = accumulate  # micro-batches per local batch
-        self.share, self.shares = (
-            ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
-            ctx.pattern.workload.num_local_batches(ctx.world),
-        )
+        self.share = ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world)
+        self.shares = ctx.pattern.workload.num_local_batches(ctx.world)
         assign_device(task, ctx.device)
         seed_everything(key_int(config.seed, "data"))
         train, test = ctx.data or task.data()
@@ -375,12 +373,10 @@ def replica_state(replica: Replica) -> dict[str, Any]:
     """Return the replica's state keyed by parameter name, so that any pattern or layout can load it."""
     return {
         "model": retie_weights(replica._model_state(), replica.first_names),
-        "optimizer": replica.optimizer_state(),
         "schedule": replica.schedule.state_dict() if replica.schedule is not None else None,
         "chain": [[type(t).__name__, kept] for t in replica.chain if (kept := t.state_dict())],
         "stream": replica.feed.stream_state(),
-        ATTRIBUTES: replica.attributes.state() if replica.attributes is not None else None,
-    }
+    } | replica.own_state()
 
 
 def check_inputs(replica: Replica, loss: float, batch: Any) -> None:

@@ -21,10 +21,12 @@ class Meter:
         self.begin()
 
     def begin(self) -> None:
-        self.begun = [(t.busy_s, t.wait_s, t.messages, t.bytes_sent) for t in self.traffics.values()]
+        self.at_start = [(t.busy_s, t.wait_s, t.messages, t.bytes_sent) for t in self.traffics.values()]
 
     def end(self, report: StepReport) -> None:
-        for (name, t), (busy_s, wait_s, messages, sent_before) in zip(self.traffics.items(), self.begun, strict=True):
+        for (name, t), (busy_s, wait_s, messages, sent_before) in zip(
+            self.traffics.items(), self.at_start, strict=True
+        ):
             if name not in self.aside:
                 report.exchange_s += t.busy_s - busy_s
                 report.wait_s += t.wait_s - wait_s

@@ -50,16 +50,16 @@ MAX_OBJECTS, DEPTH = 100_000, 60
 LARGE, SAMPLES = 1 << 24, 4096
 FROZEN = "frozen parameters"
 
-# Special values of ``Snapshot``'s kind
+# Special values of ``ValueSnapshot``'s kind
 SAVED, NO_STATE, UNSEEN, STATE_DICT = "saved", "no state", "not looked through", "state_dict"
 
 
-class Snapshot(NamedTuple):
+class ValueSnapshot(NamedTuple):
     """A comparable summary of a value. Comparing two snapshots shows whether the value changed between them."""
 
     kind: Any
     content: Hashable = None
-    parts: Mapping[Any, Snapshot] | None = None
+    parts: Mapping[Any, ValueSnapshot] | None = None
 
 
 class Location(NamedTuple):
@@ -109,11 +109,11 @@ class AttributeState:
         self.roots |= {f"hook {k} ({getattr(h, '__name__', type(h).__name__)})": h for k, h in enumerate(hooks)}
         self.baseline = self._snapshots()
 
-    def _snapshots(self) -> dict[str, Snapshot]:
+    def _snapshots(self) -> dict[str, ValueSnapshot]:
         look = SnapshotWalker(self)
         marks = {name: look.at_root(thing) for name, thing in self.roots.items()}
         frozen = tuple(n for n, p in self.params.items() if not p.requires_grad)
-        return marks | {FROZEN: Snapshot(tuple, frozen)}
+        return marks | {FROZEN: ValueSnapshot(tuple, frozen)}
 
     def changed(self) -> list[str]:
         """Return the paths of the attributes that have changed."""
@@ -173,7 +173,7 @@ class AttributeState:
                 found[name] = changes
         return found, lost
 
-    def _encode_change(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
+    def _encode_change(self, value: Any, was: ValueSnapshot | None, now: ValueSnapshot, path: str) -> Any:
         """Encode how ``value`` changed between two snapshots, or return None if there is nothing to save.
 
         ``_apply_change`` applies the result.
@@ -335,57 +335,59 @@ class SnapshotWalker:
         self.state = state
         self.seen = {id(thing): thing for thing in (*state.roots.values(), state.schedule)}
 
-    def at_root(self, thing: Any) -> Snapshot:
+    def at_root(self, thing: Any) -> ValueSnapshot:
         """Take a snapshot of one of the objects where the search starts, such as the task or a module.
 
         For a module or optimizer, only the plain attributes are included, because its state_dict is saved separately.
         """
         is_asked = has_state_dict(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
-        return self._from_state_dict(thing) if is_asked else Snapshot(type(thing), None, self._parts(thing, 0))
+        return self._from_state_dict(thing) if is_asked else ValueSnapshot(type(thing), None, self._parts(thing, 0))
 
-    def at(self, value: Any, depth: int) -> Snapshot:
+    def at(self, value: Any, depth: int) -> ValueSnapshot:
         kind = type(value)
         if isinstance(value, Enum):
-            return Snapshot(kind, value.name)
+            return ValueSnapshot(kind, value.name)
         if isinstance(value, PLAIN):
-            return Snapshot(kind, repr(value) if kind is float else value)
+            return ValueSnapshot(kind, repr(value) if kind is float else value)
         if isinstance(value, Tensor):
             if id(value) in self.state.own:
-                return Snapshot(SAVED, self.state.own[id(value)])
+                return ValueSnapshot(SAVED, self.state.own[id(value)])
             # A tensor in an autograd graph belongs to a single step.
             passes = value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized
-            return Snapshot(NO_STATE) if passes else Snapshot(Tensor, fingerprint(value))
+            return ValueSnapshot(NO_STATE) if passes else ValueSnapshot(Tensor, fingerprint(value))
         if isinstance(value, ARRAYS):
             if value.dtype.kind not in "biufc":
-                return Snapshot(NO_STATE)
-            return Snapshot(kind, (value.shape, value.dtype.str, zlib.crc32(np.ascontiguousarray(sampled(value)).data)))
+                return ValueSnapshot(NO_STATE)
+            return ValueSnapshot(
+                kind, (value.shape, value.dtype.str, zlib.crc32(np.ascontiguousarray(sampled(value)).data))
+            )
         try:
             return self._at_object(value, depth)
         except Exception:  # third-party objects may raise when they are inspected
-            return Snapshot(UNSEEN)
+            return ValueSnapshot(UNSEEN)
 
-    def _at_object(self, value: Any, depth: int) -> Snapshot:
+    def _at_object(self, value: Any, depth: int) -> ValueSnapshot:
         kind = type(value)
         if id(value) in self.seen or has_no_state(value):
-            return Snapshot(NO_STATE)
+            return ValueSnapshot(NO_STATE)
         if len(self.seen) > MAX_OBJECTS or depth > DEPTH or holds_data(value):
-            return Snapshot(UNSEEN)
+            return ValueSnapshot(UNSEEN)
         self.seen[id(value)] = value
         if isinstance(value, GENERATORS):
-            return Snapshot(kind, generator_state(value))
+            return ValueSnapshot(kind, generator_state(value))
         # A module's state_dict omits its plain attributes.
         if has_state_dict(value) and not isinstance(value, nn.Module):
             return self._from_state_dict(value)
-        return Snapshot(kind, None, self._parts(value, depth))
+        return ValueSnapshot(kind, None, self._parts(value, depth))
 
-    def _parts(self, value: Any, depth: int) -> dict[Any, Snapshot]:
+    def _parts(self, value: Any, depth: int) -> dict[Any, ValueSnapshot]:
         parts = children_of(value)
         if value is self.state.optimizer:
             parts = {key: part for key, part in parts.items() if key != "param_groups"}
         return {key: self.at(part, depth + 1) for key, part in parts.items()}
 
-    def _from_state_dict(self, value: Any) -> Snapshot:
-        return Snapshot(STATE_DICT, (type(value).__name__, repr(fingerprint_state(value.state_dict()))))
+    def _from_state_dict(self, value: Any) -> ValueSnapshot:
+        return ValueSnapshot(STATE_DICT, (type(value).__name__, repr(fingerprint_state(value.state_dict()))))
 
 
 def fingerprint_state(state: Any) -> Any:
@@ -397,7 +399,7 @@ def fingerprint_state(state: Any) -> Any:
     return [fingerprint_state(value) for value in state] if isinstance(state, list | tuple) else state
 
 
-def changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
+def changed_locations(was: ValueSnapshot | None, now: ValueSnapshot, at: Location) -> Iterator[Location]:
     """Yield the locations of the values that changed between the snapshots ``was`` and ``now``.
 
     ``at`` is the location of the object that both snapshots describe. For a container, the changed items are yielded
@@ -413,7 +415,7 @@ def changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iter
         yield at
 
 
-def tensors_in(mark: Snapshot, path: str) -> Iterator[str]:
+def tensors_in(mark: ValueSnapshot, path: str) -> Iterator[str]:
     if mark.kind is Tensor:
         yield path
     for key, part in (mark.parts or {}).items():
@@ -456,7 +458,7 @@ def holds_data(value: Any) -> bool:
     return len(parts) > MAX_OBJECTS or not isinstance(next(iter(parts.values())), PLAIN)
 
 
-def has_numeric_state(mark: Snapshot) -> bool:
+def has_numeric_state(mark: ValueSnapshot) -> bool:
     return mark.kind in (Tensor, int, float, STATE_DICT, *GENERATORS) or any(
         map(has_numeric_state, (mark.parts or {}).values())
     )

@@ -36,7 +36,7 @@ class Outer:
     nesterov: bool = field(default=False, metadata={"doc": "use Nesterov momentum"})
 
     def __post_init__(self) -> None:
-        if not (self.lr > 0 and math.isfinite(self.lr)):
+        if not 0 < self.lr < math.inf:
             raise ConfigError(f"outer.lr={self.lr} is invalid. Use a positive number; 1 is plain averaging.")
         if not 0 <= self.momentum < 1:
             raise ConfigError(f"outer.momentum={self.momentum} is invalid. Use a number of at least 0 and below 1.")
