@@ -147,7 +147,9 @@ def run(
         print(result.metrics["accuracy"], result.run_dir)
     """
     settings = {name: value for name, value in locals().items() if name in SETTING_NAMES}
-    settings["check_equivalence"] = CHECKED_STEPS if check_equivalence is True else check_equivalence or 0
+    if check_equivalence is True:
+        check_equivalence = CHECKED_STEPS
+    settings["check_equivalence"] = check_equivalence or 0
     config = make_config(
         task,
         pattern,
@@ -231,23 +233,39 @@ def resume(
     }
     settings["faults"] = [f.to_dict() for f in faults]
     check_not_imported()
+
+    # Under torchrun, only the first host needs the run folder.
     if cluster in (None, "auto", "torchrun") and rank_here() and not RunFolder.holds_run(Path(run_dir)):
         return follow_resume(task, settings, interrupts)
+
+    # Check that there is something to resume.
     folder = RunFolder.open(run_dir)
     saved = folder.config()
     place = cluster_to_resume_on(saved, cluster, hosts)
     launch = this_launch(place.agents)
-    if (result := finished_result(folder, launch)) is not None:
+    result = finished_result(folder, launch)
+    if result is not None:
         return result
     if task is None and not saved.task.target:
         raise RunFolderError(
             f"The run in {str(run_dir)!r} was started with a task instance, which is not saved. Resume it with "
             "weft.resume(run_dir, task=...)."
         )
+
+    # Apply the changed settings to the saved ones, and train.
     settings |= resumed_layout(saved, place, settings)
     config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings)
     with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
-        result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task=task is not None)
+        result = resume_with(
+            config,
+            folder,
+            session,
+            audience,
+            interrupts,
+            launch,
+            notes,
+            brings_task=task is not None,
+        )
         audience.show_result(result.as_json())
         return result
 

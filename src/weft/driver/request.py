@@ -48,6 +48,8 @@ def make_config(
     from weft.task_loading import check_not_imported
 
     check_not_imported()
+
+    # Convert the arguments to the form in which Config stores them.
     name, options = name_pattern(pattern, pattern_options)
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
@@ -65,6 +67,8 @@ def make_config(
         grain_bytes=GRAIN_BYTES,
         **settings,
     )
+
+    # Fill in the pattern options that follow from other settings, and validate the result.
     config = with_elastic_defaults(with_server_hosts(config))
     validation.check(config)
     check_trackers(config)
@@ -81,20 +85,27 @@ def layout(place: Cluster, workers: int | None, hosts: str | Sequence[str] | Non
 
 def with_server_hosts(config: Config) -> Config:
     """Return ``config`` with one server for each host that has no workers, unless the user has set ``servers``."""
-    count = list(parse_hosts(config.hosts).values()).count(0) if config.hosts else 0
+    if not config.hosts:
+        return config
+    count = list(parse_hosts(config.hosts).values()).count(0)
     if not count or not hasattr(registry.PATTERNS[config.pattern], "servers"):
         return config
-    return msgspec.structs.replace(config, pattern_options={"servers": count, **config.pattern_options})
+    options = {"servers": count, **config.pattern_options}
+    return msgspec.structs.replace(config, pattern_options=options)
 
 
 def saving_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of ``save_every`` and ``checkpoint_copy`` that are in ``settings``, as ``Config`` stores them."""
     result: dict[str, Any] = {}
-    if isinstance(every := settings.get("save_every"), str):
-        if every != AUTO and not every.removeprefix("-").isdecimal():
+    every = settings.get("save_every")
+    if every == AUTO:
+        result["save_every"] = None
+    elif isinstance(every, str):
+        if not every.removeprefix("-").isdecimal():
             raise ConfigError(f"--save-every {every!r} is invalid. Use a number of steps, or auto.")
-        result["save_every"] = None if every == AUTO else int(every)
-    if copy := settings.get("checkpoint_copy"):
+        result["save_every"] = int(every)
+    copy = settings.get("checkpoint_copy")
+    if copy:
         result["checkpoint_copy"] = str(Path(copy).expanduser().absolute())
     return result
 
@@ -105,10 +116,12 @@ def with_elastic_defaults(config: Config) -> Config:
     By default, each global batch is split into ``max_workers`` local batches, so that the result does not depend on how
     many workers are present.
     """
+    if not config.max_workers:
+        return config
     pattern = registry.build(config.pattern, {})
-    room = pattern.recovery.elastic_options(max(config.workers, config.max_workers)) if config.max_workers else {}
+    defaults = pattern.recovery.elastic_options(max(config.workers, config.max_workers))
     chosen = {name: value for name, value in config.pattern_options.items() if value}
-    return msgspec.structs.replace(config, pattern_options={**config.pattern_options, **room, **chosen})
+    return msgspec.structs.replace(config, pattern_options={**config.pattern_options, **defaults, **chosen})
 
 
 def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -130,7 +143,11 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
 
 
 def make_probe_config(
-    task: str | None, cluster: Cluster, task_options: Mapping[str, Any], workers: int | None, **settings: Any
+    task: str | None,
+    cluster: Cluster,
+    task_options: Mapping[str, Any],
+    workers: int | None,
+    **settings: Any,
 ) -> Config:
     """Build the config for `weft probe`, which times an all-reduce of the task's gradients.
 
@@ -158,6 +175,7 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
 
     The task is not imported here, because that might import torch or raise an error.
     """
+    # An instance is pickled.
     if not isinstance(task, str):
         if options:
             raise ConfigError(
@@ -168,10 +186,19 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
 
         check_task(task)
         return TaskRef(name=type(task).__name__, pickled=pickled(task))
+
+    # A built-in task is found by its name.
     from_text = isinstance(options, CommandLineOptions)
     if task in tasks.TASKS:
         tasks.check_file(task, options)
-        return TaskRef(name=task, target=tasks.TASKS[task].target, options=dict(options), from_text=from_text)
+        return TaskRef(
+            name=task,
+            target=tasks.TASKS[task].target,
+            options=dict(options),
+            from_text=from_text,
+        )
+
+    # Anything else names a class in a file or module.
     from weft.task_loading import check_file, find_class
 
     if task.endswith(":") or ":" not in task:
@@ -186,13 +213,18 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         )
     if place.endswith(".py"):
         place = str(check_file(place).resolve())  # the run may be resumed from another directory
-    return TaskRef(name=name, target=f"{place}:{name}", options=dict(options), from_text=from_text)
+    return TaskRef(
+        name=name,
+        target=f"{place}:{name}",
+        options=dict(options),
+        from_text=from_text,
+    )
 
 
 def unknown_task(name: str) -> NoReturn:
     file = Path(f"{name}.py")
-    own = f"For your own task, pass {file if file.is_file() else 'path/to/file.py'} or path/to/file.py:MyTask."
-    raise UnknownName.of("task", name, tasks.TASKS, own)
+    hint = f"For your own task, pass {file if file.is_file() else 'path/to/file.py'} or path/to/file.py:MyTask."
+    raise UnknownName.of("task", name, tasks.TASKS, hint)
 
 
 def open_cluster(config: Config, cluster: Cluster | str = "") -> Session:

@@ -29,6 +29,7 @@ MIN_DEADLINE_S = 0.01  # with a shorter timeout, any computation would make a wo
 
 def check(config: Config) -> None:
     """Validate every setting that can be checked without loading the task."""
+    # Settings with a fixed set of values.
     for what, value, choices in (
         ("dtype", config.dtype, DTYPES),
         ("device", config.device, DEVICES),
@@ -40,14 +41,16 @@ def check(config: Config) -> None:
         if value not in choices:
             raise UnknownName.of(what, str(value), choices)
     _check_nesting(config)
+
+    # Numeric ranges.
     _at_least("workers", config.workers, 1)
     _at_least("batch", config.batch, 0)
     _at_least("threads", config.threads, 1)
-    most = max(MANY_THREADS, os.cpu_count() or 1)
-    if config.threads > most:  # with more threads, a step can take minutes
+    max_threads = max(MANY_THREADS, os.cpu_count() or 1)
+    if config.threads > max_threads:  # with more threads, a step can take minutes
         raise ConfigError(
             f"threads={config.threads} is too many for this machine's CPU count of {os.cpu_count()}. Use at most "
-            f"{most}, or omit the option."
+            f"{max_threads}, or omit the option."
         )
     _at_least("keep", config.keep, 1)
     _at_least("min-workers", config.min_workers, 1)
@@ -67,12 +70,14 @@ def check(config: Config) -> None:
         )
     if config.steps is not None:
         _at_least("steps", config.steps, 1)
-    if config.epochs is not None and not (config.epochs > 0 and math.isfinite(config.epochs)):
+    if config.epochs is not None and not 0 < config.epochs < math.inf:
         raise ConfigError(f"epochs={config.epochs} is invalid. Use a positive number.")
-    if not (config.deadline_s >= MIN_DEADLINE_S and math.isfinite(config.deadline_s)):
+    if not MIN_DEADLINE_S <= config.deadline_s < math.inf:
         raise ConfigError(
             f"deadline={config.deadline_s} is invalid. Use {MIN_DEADLINE_S:g} seconds or more (--deadline)."
         )
+
+    # Settings that depend on the pattern.
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
@@ -86,17 +91,19 @@ def check(config: Config) -> None:
         raise ConfigError(
             f"rounds={pattern.workload.fixed_updates} and {asked} both set the training length. Use only one of them."
         )
-    shares = pattern.workload.num_local_batches(config.workers)
-    if 0 < config.batch < shares:
-        raise ConfigError(
-            f"batch={config.batch} is smaller than the number of workers, {shares}. The global batch is split across "
-            f"all workers. Use --batch {shares} or more, or fewer workers."
-            if shares == config.workers
-            else (
-                f"batch={config.batch} is too small, because pattern {config.pattern!r} splits the global batch into "
-                f"{shares} local batches. Use --batch {shares} or more."
+    local_batches = pattern.workload.num_local_batches(config.workers)
+    if 0 < config.batch < local_batches:
+        if local_batches == config.workers:
+            raise ConfigError(
+                f"batch={config.batch} is smaller than the number of workers, {local_batches}. The global batch is "
+                f"split across all workers. Use --batch {local_batches} or more, or fewer workers."
             )
+        raise ConfigError(
+            f"batch={config.batch} is too small, because pattern {config.pattern!r} splits the global batch into "
+            f"{local_batches} local batches. Use --batch {local_batches} or more."
         )
+
+    # Ports and transports.
     if config.port:
         if not 1 <= config.port <= 65536 - config.workers:
             raise ConfigError(
@@ -120,6 +127,8 @@ def check(config: Config) -> None:
     is_cpu_link = config.link in ("shm", "tcp", "inproc", HIERARCHICAL)
     if config.device == "cuda" and is_cpu_link and not pattern.capabilities.sends_from_host:
         raise Incompatible(f"--link {config.link} supports only CPU tensors, but the device is cuda. Use --link nccl.")
+
+    # Several hosts, and the number of workers.
     if config.insecure and config.cluster not in WITH_AGENTS and not config.join_at:
         raise Incompatible(
             f"--insecure allows unencrypted traffic between hosts, but the cluster {config.cluster!r} runs on a "
@@ -146,7 +155,8 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
     """Check the total number of processes, including workers that may join later."""
     counts = {f"{role.name}s": role.count for role in pattern.roles(config.workers)}
     if config.max_workers > config.workers:
-        counts["workers"], counts["max-workers"] = 0, config.max_workers
+        counts["workers"] = 0
+        counts["max-workers"] = config.max_workers
     if sum(counts.values()) > MAX_PROCESSES:
         named = " and ".join(f"{name}={count}" for name, count in counts.items() if count)
         raise ConfigError(
@@ -168,10 +178,10 @@ def _check_elastic(config: Config) -> None:
                 )
         return
     if not is_elastic and (config.insecure or join_address(config.join_at)[0] not in LOOPBACK):
-        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.is_elastic)
+        supported = _patterns_with("is_elastic")
         raise Incompatible(
             f"With pattern {config.pattern!r}, workers can join only on the run's own host. Remove --join-at and "
-            f"--insecure, or use --pattern {can}."
+            f"--insecure, or use --pattern {supported}."
         )
     if config.cluster != "local":
         raise Incompatible(
@@ -189,7 +199,8 @@ def _check_elastic(config: Config) -> None:
 
 def join_address(text: str) -> tuple[str, int]:
     """Parse "HOST" or "HOST:PORT", with an IPv6 host in brackets. The defaults are the loopback address and port 0."""
-    host, port = text, ""
+    host = text
+    port = ""
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
@@ -231,10 +242,10 @@ def _check_balance(config: Config) -> None:
             "each worker to its own shard. Use --partition shuffle."
         )
     if not registry.PATTERNS[config.pattern].capabilities.supports_balancing:
-        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.supports_balancing)
+        supported = _patterns_with("supports_balancing")
         raise Incompatible(
             f"--balance auto is not supported with pattern {config.pattern!r}, because balancing needs every worker's "
-            f"time for each step. Remove --balance, or use one of these patterns: {can}."
+            f"time for each step. Remove --balance, or use one of these patterns: {supported}."
         )
 
 
@@ -256,12 +267,10 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
         )
     _at_least("attackers", config.attackers, 0)
     if config.attackers and not pattern.capabilities.supports_robust_aggregation:
-        able = ", ".join(
-            name for name, each in registry.PATTERNS.items() if each.capabilities.supports_robust_aggregation
-        )
+        supported = _patterns_with("supports_robust_aggregation")
         raise Incompatible(
             f"attack={config.attack} is not supported with pattern {pattern.name!r}, which has no Byzantine-robust "
-            f"aggregation. Use one of these patterns: {able}."
+            f"aggregation. Use one of these patterns: {supported}."
         )
 
 
@@ -278,6 +287,11 @@ def _check_nesting(config: Config) -> None:
             )
 
 
-def _at_least(name: str, value: int, least: int) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
+def _patterns_with(capability: str) -> str:
+    """List the patterns that set a flag of ``Capabilities``, for an error message."""
+    return ", ".join(name for name, pattern in registry.PATTERNS.items() if getattr(pattern.capabilities, capability))
+
+
+def _at_least(name: str, value: int, minimum: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
+        raise ConfigError(f"{name}={value} is invalid. Use an integer of {minimum} or more.")

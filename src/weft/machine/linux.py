@@ -161,14 +161,16 @@ def _stat_fields(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat that follow the command name, or [] if the file cannot be read."""
     try:
         with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:
-            return file.read(4096).rpartition(b")")[2].decode().split()  # the name may contain any byte
+            _, _, fields = file.read(4096).rpartition(b")")  # the name may contain any byte
+            return fields.decode().split()
     except OSError:
         return []
 
 
 def process_state(pid: int) -> str:
     """Return R, S or D if a process is running, T or t if it is stopped, Z or X if it has exited, or ? if unknown."""
-    if fields := _stat_fields(pid):
+    fields = _stat_fields(pid)
+    if fields:
         return fields[0]
     # The file is also unreadable if /proc hides the process, or if this process is out of descriptors.
     return "?" if psutil.pid_exists(pid) else "X"
@@ -205,7 +207,8 @@ def _watch_parent(parent: int, child: int, by: signal.Signals) -> NoReturn:
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # outlive a signal to the whole job
         # Inherited pipes and sockets would hide the child's death from its peers.
-        os.closerange(0, max(map(int, os.listdir(PROC / "self/fd"))) + 1)
+        highest_fd = max(map(int, os.listdir(PROC / "self/fd")))
+        os.closerange(0, highest_fd + 1)
         while os.getppid() == child:
             if has_exited(parent):
                 os.kill(child, by)
@@ -260,7 +263,8 @@ def run_queue_time_s() -> float:
 def memory_counters(file: str = "status") -> dict[str, int]:
     """Return the memory counters in a file of /proc/self, such as VmHWM, in bytes. Older kernels have fewer of them."""
     text = (PROC / "self" / file).read_text("latin-1")
-    return {name: 1024 * int(kb) for name, kb in re.findall(r"^(\w+):\s+(\d+) kB", text, re.MULTILINE)}
+    counters = re.findall(r"^(\w+):\s+(\d+) kB", text, re.MULTILINE)
+    return {name: 1024 * int(kb) for name, kb in counters}
 
 
 def proportional_shared_bytes() -> int:

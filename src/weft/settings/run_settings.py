@@ -20,7 +20,7 @@ F = TypeVar("F", bound=Callable[..., None])
 
 
 @dataclass(frozen=True)
-class Setting:
+class RunSetting:
     help: str
     unset: str = ""  # describes the default in --help, if the value in Config would be misleading
     flags: Sequence[str] = ()  # overrides the flag derived from the field name
@@ -29,101 +29,107 @@ class Setting:
 
 
 #: Keyed by field name, in the order that --help lists them.
-SETTINGS: dict[str, Setting] = {
-    "workers": Setting("Number of workers.", "1, or as many as torchrun started", flags=("--workers", "-w")),
-    "steps": Setting("Number of training steps. Each step uses one global batch.", "set by the task", resumes=False),
-    "epochs": Setting("Number of epochs. Use this or --steps.", "set by the task", resumes=False),
-    "batch": Setting("Global batch size, summed over all workers.", "set by the task", resumes=False),
-    "seed": Setting("Random seed.", resumes=False),
-    "dtype": Setting(
+SETTINGS: dict[str, RunSetting] = {
+    "workers": RunSetting("Number of workers.", unset="1, or as many as torchrun started", flags=("--workers", "-w")),
+    "steps": RunSetting(
+        "Number of training steps. Each step uses one global batch.", unset="set by the task", resumes=False
+    ),
+    "epochs": RunSetting("Number of epochs. Use this or --steps.", unset="set by the task", resumes=False),
+    "batch": RunSetting("Global batch size, summed over all workers.", unset="set by the task", resumes=False),
+    "seed": RunSetting("Random seed.", resumes=False),
+    "dtype": RunSetting(
         "Dtype of parameters and data: float32, float64, or auto to keep the task's dtypes.", resumes=False
     ),
-    "device": Setting("Device type: auto, cpu or cuda."),
-    "partition": Setting(
+    "device": RunSetting("Device type: auto, cpu or cuda."),
+    "partition": RunSetting(
         "How examples are assigned to workers: shuffle (reshuffled every epoch), random, stratified, contiguous, "
         "dirichlet:0.3, ...",
         resumes=False,
     ),
-    "balance": Setting(
+    "balance": RunSetting(
         "Local batch sizes: none keeps them equal, and auto adapts them to each worker's measured speed. The update "
         "is the same."
     ),
-    "link": Setting("Transport between workers: auto, shm, tcp, gloo, nccl or hierarchical."),
-    "port": Setting("With --link tcp, worker r listens on this port + r of the loopback address. 0 picks free ports."),
-    "collective": Setting(
+    "link": RunSetting("Transport between workers: auto, shm, tcp, gloo, nccl or hierarchical."),
+    "port": RunSetting(
+        "With --link tcp, worker r listens on this port + r of the loopback address. 0 picks free ports."
+    ),
+    "collective": RunSetting(
         "All-reduce algorithm for --link tcp: direct, tree, ring, halving, or auto to choose by message size, worker "
         "count and link speed."
     ),
-    "threads": Setting("Compute threads per worker."),
-    "deadline_s": Setting(
+    "threads": RunSetting("Compute threads per worker."),
+    "deadline_s": RunSetting(
         "Timeout in seconds for a worker waiting on another. The run fails when it expires. At least 0.01.",
         flags=("--deadline",),
     ),
-    "save_every": Setting(
+    "save_every": RunSetting(
         "Steps between checkpoints, 0 to save only at the end, or auto to adapt to the cost of saving.",
-        "auto",
+        unset="auto",
         metavar="STEPS",
     ),
-    "eval_every": Setting(
+    "eval_every": RunSetting(
         "Steps between validation passes. 0 validates only at the end, or picks an interval if a metric is monitored."
     ),
-    "keep": Setting("Number of checkpoints to keep."),
-    "checkpoint_copy": Setting(
+    "keep": RunSetting("Number of checkpoints to keep."),
+    "checkpoint_copy": RunSetting(
         "Keep a verified second copy of the checkpoints here. `weft resume` accepts this folder too.", metavar="DIR"
     ),
-    "keep_best": Setting(
+    "keep_best": RunSetting(
         "Also keep the checkpoint with the best validation metric, such as accuracy, loss or rmse:min.",
         metavar="METRIC",
     ),
-    "stop_early": Setting(
+    "stop_early": RunSetting(
         "Stop when a validation metric no longer improves, as in accuracy:patience=5 or "
         "loss:patience=3:min_delta=0.01.",
         metavar="METRIC",
     ),
-    "restarts": Setting(
+    "restarts": RunSetting(
         "Maximum number of restarts after any failure, including an exception in the task.",
-        "restart when a process is killed or frozen",
+        unset="restart when a process is killed or frozen",
     ),
-    "hosts": Setting(
+    "hosts": RunSetting(
         "Train on these machines through ssh, as in a,b:4 for one worker on a and four on b. @FILE reads them from a "
         "file. A host with :0 runs only parameter servers.",
         metavar="NAMES",
     ),
-    "min_workers": Setting(
+    "min_workers": RunSetting(
         "The fewest workers to continue with. With --max-workers, the run waits for others to join."
     ),
-    "max_workers": Setting("Let workers join with `weft join`, up to this many in total. 0 disables joining."),
-    "join_at": Setting(
+    "max_workers": RunSetting("Let workers join with `weft join`, up to this many in total. 0 disables joining."),
+    "join_at": RunSetting(
         "With --max-workers, the address on this host that joining workers connect to.",
-        "127.0.0.1, any free port",
+        unset="127.0.0.1, any free port",
         metavar="HOST[:PORT]",
     ),
-    "key": Setting(
+    "key": RunSetting(
         "A key file from `weft key` that encrypts and authenticates traffic between hosts. --hosts creates its own.",
         metavar="FILE",
     ),
-    "attack": Setting(
+    "attack": RunSetting(
         f"Simulate Byzantine workers: {', '.join(ATTACK_NAMES)}. Choose the defense with -o combine=.", resumes=False
     ),
-    "attackers": Setting(
+    "attackers": RunSetting(
         "With --attack, the number of attackers. They are the last workers or clients.", resumes=False
     ),
-    "trace": Setting("Record a timeline of every worker in trace.json, for Perfetto."),
-    "tensorboard": Setting("Shorthand for --track tensorboard."),
-    "track": Setting(
+    "trace": RunSetting("Record a timeline of every worker in trace.json, for Perfetto."),
+    "tensorboard": RunSetting("Shorthand for --track tensorboard."),
+    "track": RunSetting(
         "Experiment trackers to log to, separated by commas: wandb, mlflow, tensorboard, or none.", metavar="NAMES"
     ),
-    "metrics_port": Setting("Serve Prometheus metrics on this loopback port. 0 picks a free port, and -1 disables it."),
-    "insecure": Setting("Allow unencrypted, unauthenticated traffic between hosts, which Gloo and NCCL need."),
-    "check_equivalence": Setting(
+    "metrics_port": RunSetting(
+        "Serve Prometheus metrics on this loopback port. 0 picks a free port, and -1 disables it."
+    ),
+    "insecure": RunSetting("Allow unencrypted, unauthenticated traffic between hosts, which Gloo and NCCL need."),
+    "check_equivalence": RunSetting(
         "First compare K steps with a single process, and do not train if they differ.",
-        f"off; {CHECKED_STEPS} if K is omitted",
+        unset=f"off; {CHECKED_STEPS} if K is omitted",
         metavar="[K]",
         resumes=False,
     ),
-    "tolerance": Setting(
+    "tolerance": RunSetting(
         "Largest difference that --check-equivalence accepts, relative to the gradient norm.",
-        "depends on the dtype",
+        unset="depends on the dtype",
         resumes=False,
     ),
 }
@@ -150,15 +156,15 @@ def takes_settings(
     """
 
     def decorate(command: F) -> F:
-        own = list(inspect.signature(command, eval_str=True).parameters.values())
-        first = [each for each in own if each.kind is each.POSITIONAL_OR_KEYWORD]
-        last = [each for each in own if each.kind is each.KEYWORD_ONLY]
-        taken = [
+        declared = list(inspect.signature(command, eval_str=True).parameters.values())
+        first = [each for each in declared if each.kind is each.POSITIONAL_OR_KEYWORD]
+        last = [each for each in declared if each.kind is each.KEYWORD_ONLY]
+        options = [
             option(name, resuming, name in left_open, (unset or {}).get(name, SETTINGS[name].unset))
             for name in names
             if not resuming or SETTINGS[name].resumes
         ]
-        parameters = [*first, *taken, *last]
+        parameters = [*first, *options, *last]
         command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         command.__annotations__ = {each.name: each.annotation for each in parameters}
         return command
@@ -167,20 +173,28 @@ def takes_settings(
 
 
 def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Parameter:
-    setting, kind, default = SETTINGS[name], get_type_hints(Config)[name], DEFAULTS[name]
+    setting = SETTINGS[name]
+    kind = get_type_hints(Config)[name]
+    default = DEFAULTS[name]
+
+    # Adapt the type and default of the Config field to the command line.
     if name == "save_every":  # it also takes "auto"
         kind = str | None
     if is_open:
-        kind, default, unset = kind | None, None, unset or str(default)
-    text, flags = setting.help, setting.flags
+        unset = unset or str(default)
+        kind = kind | None
+        default = None
+    text = setting.help
+    flags = setting.flags
     if resuming and name != "insecure":  # --insecure must be repeated on every resume
-        kind, default = kind | None, None
+        kind = kind | None
+        default = None
     elif kind is bool:
         flags = flags or (f"--{name}",)  # omits the --no-<name> flag
     if unset and not resuming:
         text = f"{text} [default: {unset}]"
-    told = typer.Option(*flags, help=text, metavar=setting.metavar, show_default=not unset and default is not None)
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, told])
+    info = typer.Option(*flags, help=text, metavar=setting.metavar, show_default=not unset and default is not None)
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
 
 
 DEFAULTS: dict[str, Any] = {field.name: field.default for field in msgspec.structs.fields(Config)}

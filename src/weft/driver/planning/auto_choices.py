@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.codecs.selection import Choice, ExchangeOption, LinkRow, Probe, choose
@@ -64,7 +65,10 @@ class MeasureResults:
         If none of these pairs was measured, return the speed measured with all workers communicating at once.
         """
         rows = [row for row in self.links[:-1] if tuple(row.members) in pairs] or self.links[-1:]
-        return LinkSpeed(max(row.latency_s for row in rows), min(row.bytes_per_s for row in rows))
+        return LinkSpeed(
+            latency_s=max(row.latency_s for row in rows),
+            bytes_per_s=min(row.bytes_per_s for row in rows),
+        )
 
 
 def pair_name(pair: tuple[int, int]) -> str:
@@ -78,45 +82,52 @@ def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:
 
 
 def measure(
-    order: MeasureRequest,
+    request: MeasureRequest,
     link: LinkSpec,
     session: Session,
     observer: Observer,
-    say: Callable[[str], None],
-    of_pairs: str = "",
+    progress: Callable[[str], None],
+    pair_transport: str = "",
 ) -> MeasureResults:
     """Run the measurements in temporary workers, and return the results.
 
     Args:
-        order: What to measure.
+        request: What to measure.
         link: The link that connects all workers.
-        say: A callback for progress messages.
-        of_pairs: The transport for measuring individual pairs of ranks. Defaults to that of ``link``.
+        progress: A callback for progress messages.
+        pair_transport: The transport for measuring individual pairs of ranks. Defaults to that of ``link``.
     """
-    found = MeasureResults([], [])
+    results = MeasureResults([], [])
 
-    def hear(said: dict[str, Any]) -> None:
-        if "doing" in said:
-            say(said["doing"])
-        if "link" in said:
-            found.links.append(msgspec.convert(said["link"], LinkRow))
-        if "ways" in said:
-            found.ways += msgspec.convert(said["ways"], list[ExchangeOption])
+    def on_message(message: dict[str, Any]) -> None:
+        if "doing" in message:
+            progress(message["doing"])
+        if "link" in message:
+            results.links.append(msgspec.convert(message["link"], LinkRow))
+        if "ways" in message:
+            results.ways += msgspec.convert(message["ways"], list[ExchangeOption])
 
-    whole = dataclasses.replace(link, nbytes=HEAP_BYTES, port=0)
+    world_link = dataclasses.replace(link, nbytes=HEAP_BYTES, port=0)
     pairs = [
         dataclasses.replace(
-            whole,
-            transport=of_pairs or link.transport,
+            world_link,
+            transport=pair_transport or link.transport,
             world=2,
             group=pair_name(pair),
             members=pair,
             hosts=hosts_of(pair, link.hosts),
         )
-        for pair in order.pairs
+        for pair in request.pairs
     ]
-    call_all(session, observer, "weft.runtime.benchmark:measure", msgspec.to_builtins(order), [whole, *pairs], hear)
-    return found
+    call_all(
+        session,
+        observer,
+        "weft.runtime.benchmark:measure",
+        msgspec.to_builtins(request),
+        [world_link, *pairs],
+        on_message,
+    )
+    return results
 
 
 @dataclass(frozen=True)
@@ -138,7 +149,12 @@ class Resolved:
 
 
 def resolve(
-    config: Config, facts: Facts, pattern: Pattern, link: LinkSpec, session: Session, observer: Observer
+    config: Config,
+    facts: Facts,
+    pattern: Pattern,
+    link: LinkSpec,
+    session: Session,
+    observer: Observer,
 ) -> Resolved:
     """Resolve the "auto" settings that need measurements, reusing saved measurements where they still apply.
 
@@ -146,68 +162,85 @@ def resolve(
     It also keeps its pipeline schedule and split points unless the layout has changed, because they determine the order
     of summation.
     """
-    known = config.measured
-    asked = config.pattern_options.get("compress") == AUTO or (known is not None and known.compress != "")
-    between = len(link.hosts) > 1 and config.collective == AUTO  # the algorithm depends on the speed between hosts
-    settled = known.pipeline if known is not None else None
-    if settled is not None and settled.of != pattern.placement.key(facts, config.workers):
-        settled = None  # it was chosen for a different layout
-    here = known if known is not None and (known.world, known.transport) == (link.world, link.transport) else None
-    if here is not None and settled is not None:
-        return _apply_measured(config, facts, link, here, "as recorded")
-    if settled is not None and pattern.recovery.extra_state(config.workers):
-        # Keep the pipeline even if the transport changed, because its saved state depends on the split points.
-        return _apply_measured(
-            config, facts, link, Measurements(world=link.world, transport=link.transport, pipeline=settled)
-        )
-    neighbours = pattern.placement.links_to_measure(facts, config)
-    if here is not None and not neighbours:
-        here = msgspec.structs.replace(here, pipeline=None, neighbours={})  # the neighbors were those of another layout
-        return _apply_measured(config, facts, link, here, "as recorded")
-    # within one host, the default estimate is good enough
-    predicts = pattern.capabilities.splits_model and facts.between_hosts
-    speed_matters = between or predicts or (known is not None and known.bytes_per_s > 0)
-    kept = known.compress if known is not None and known.compress != NONE else ""
-    why_kept = "chosen when the run started, and kept together with its state" if kept else ""
     fresh = Measurements(world=link.world, transport=link.transport)
-    if not neighbours and (link.world == 1 or link.transport in SAME_MEMORY or not (asked or speed_matters)):
-        alone = "a single worker does not communicate" if link.world == 1 else "compression does not help on one host"
-        if asked:
-            fresh = msgspec.structs.replace(fresh, compress=kept or NONE, why=why_kept or alone)
-        return _apply_measured(config, facts, link, fresh if asked else None)
-    candidates, left_out = candidates_of(pattern, facts) if asked else ([], [])
+    saved = config.measured or fresh
+
+    # Reuse what a resumed run has saved.
+    same_link = config.measured is not None and (saved.world, saved.transport) == (link.world, link.transport)
+    if saved.pipeline and saved.pipeline.of == pattern.placement.key(facts, config.workers):
+        if same_link:
+            return _apply_measured(config, facts, link, saved, "as recorded")
+        if pattern.recovery.extra_state(config.workers):
+            # Keep the pipeline even if the transport changed, because its saved state depends on the split points.
+            return _apply_measured(config, facts, link, replace(fresh, pipeline=saved.pipeline))
+    neighbours = pattern.placement.links_to_measure(facts, config)
+    if same_link and not neighbours:
+        saved = replace(saved, pipeline=None, neighbours={})  # the neighbors were those of another layout
+        return _apply_measured(config, facts, link, saved, "as recorded")
+    auto_codec = config.pattern_options.get("compress") == AUTO or saved.compress != ""
+    kept_codec = saved.compress if saved.compress != NONE else ""
+    why_kept = "chosen when the run started, and kept together with its state"
+
+    # Skip the measurement if nothing depends on it. Within one host, the default estimate is good enough.
+    speed_matters = (
+        auto_codec
+        or (len(link.hosts) > 1 and config.collective == AUTO)  # to choose the all-reduce algorithm
+        or (pattern.capabilities.splits_model and facts.between_hosts)  # to predict the step time
+        or saved.bytes_per_s > 0
+    )
+    if not neighbours and (link.world == 1 or link.transport in SAME_MEMORY or not speed_matters):
+        if not auto_codec:
+            return _apply_measured(config, facts, link, None)
+        if kept_codec:
+            why = why_kept
+        elif link.world == 1:
+            why = "a single worker does not communicate"
+        else:
+            why = "compression does not help on one host"
+        return _apply_measured(config, facts, link, replace(fresh, compress=kept_codec or NONE, why=why))
+
+    # Measure the links between hosts and between pipeline stages, and time the codecs.
+    candidates, exclusions = candidates_of(pattern, facts) if auto_codec else ([], [])
     leaders = [ranks[0] for ranks in link.hosts] if link.transport == HIERARCHICAL else []
-    among_leaders = list(itertools.pairwise(leaders))
-    stands_for = representative_pairs(neighbours, session.hosts)
-    aside = background_transport(link.transport, config.link)
-    order = MeasureRequest(
-        config=with_compress(config, kept or NONE) if asked or kept else config,
+    leader_pairs = list(itertools.pairwise(leaders))
+    proxies = representative_pairs(neighbours, session.hosts)
+    pair_transport = background_transport(link.transport, config.link)
+    pairs = set(leader_pairs)
+    if link.world > 2 or pair_transport != link.transport:
+        pairs.update(proxies.values())
+    request = MeasureRequest(
+        config=with_compress(config, kept_codec or NONE) if auto_codec else config,
         facts=facts,
         transport=link.transport,
-        codecs=[NONE, *candidates] if asked and not kept else [],
-        pairs=sorted({*among_leaders, *(stands_for.values() if link.world > 2 or aside != link.transport else ())}),
+        codecs=[NONE, *candidates] if auto_codec and not kept_codec else [],
+        pairs=sorted(pairs),
         hosts=[len(ranks) for ranks in link.hosts],
     )
-    found = measure(order, link, session, observer, lambda _: None, aside)
-    speed = found.among(among_leaders)
-    between_s = facts.step_s / pattern.costs.exchanges_per_step(facts, config)
-    if kept:
-        choice = Choice(kept, why_kept)
-    elif not asked:
+    results = measure(request, link, session, observer, lambda _: None, pair_transport)
+    speed = results.among(leader_pairs)
+
+    # Choose the codec, and record everything for a later resume.
+    interval_s = facts.step_s / pattern.costs.exchanges_per_step(facts, config)
+    if kept_codec:
+        choice = Choice(kept_codec, why_kept)
+    elif not auto_codec:
         choice = Choice("", "")
     else:
-        choice = choose(found.ways[0], found.ways[1:], speed, sum(facts.gradient_bytes.values()), between_s)
-    measured = msgspec.structs.replace(
+        choice = choose(results.ways[0], results.ways[1:], speed, sum(facts.gradient_bytes.values()), interval_s)
+    measured = replace(
         fresh,
         latency_s=speed.latency_s,
         bytes_per_s=speed.bytes_per_s,
         compress=choice.compress,
-        why="; ".join([choice.why, *left_out]),
-        neighbours={name: found.among([stands_for[pair] for pair in pairs]) for name, pairs in neighbours.items()},
+        why="; ".join([choice.why, *exclusions]),
+        neighbours={name: results.among([proxies[pair] for pair in pairs]) for name, pairs in neighbours.items()},
     )
-    anew = f"measured again for {link.world} workers over {link.transport}" if known is not None else ""
-    resolved = _apply_measured(config, facts, link, measured, anew)
-    news = {**msgspec.to_builtins(resolved.config.measured), "ways": msgspec.to_builtins(found.ways)}
+    how = ""
+    if config.measured:
+        how = f"measured again for {link.world} workers over {link.transport}"
+    resolved = _apply_measured(config, facts, link, measured, how)
+    news = msgspec.to_builtins(resolved.config.measured)
+    news["ways"] = msgspec.to_builtins(results.ways)
     return dataclasses.replace(resolved, news=news)
 
 
@@ -221,76 +254,105 @@ def representative_pairs(
     host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
     first: dict[tuple[int, int], tuple[int, int]] = {}
     pairs = sorted({pair for each in neighbours.values() for pair in each})
-    return {(a, b): first.setdefault((host_of.get(a, 0), host_of.get(b, 0)), (a, b)) for a, b in pairs}
+    result = {}
+    for a, b in pairs:
+        host_pair = host_of.get(a, 0), host_of.get(b, 0)
+        result[a, b] = first.setdefault(host_pair, (a, b))
+    return result
 
 
 def _apply_measured(
-    config: Config, facts: Facts, link: LinkSpec, measured: Measurements | None, how: str = ""
+    config: Config,
+    facts: Facts,
+    link: LinkSpec,
+    measured: Measurements | None,
+    how: str = "",
 ) -> Resolved:
     """Apply the measurements to the config and facts, and choose a pipeline schedule if the run needs one.
 
     ``measured`` is None if nothing had to be measured.
     """
-    if measured is not None and measured.compress:
+    choice = ""
+    if measured and measured.compress:
         config = with_compress(config, measured.compress)
+        origin = f"auto, {how}" if how else "auto"
+        choice = f"{measured.compress} ({origin}: {measured.why})"
     pattern = registry.build(config.pattern, config.pattern_options)
-    speed = LinkSpeed(measured.latency_s, measured.bytes_per_s) if measured and measured.bytes_per_s else None
-    facts = msgspec.structs.replace(facts, speed=speed)
-    news, is_new = None, False
+    speed = None
+    if measured and measured.bytes_per_s:
+        speed = LinkSpeed(measured.latency_s, measured.bytes_per_s)
+    facts = replace(facts, speed=speed)
+
+    # Choose the pipeline schedule, or restore the saved one.
+    news = None
     if facts.pipeline is not None:
         measured = measured or Measurements(world=link.world, transport=link.transport)
-        pipeline = msgspec.structs.replace(facts.pipeline, speeds=measured.neighbours)
-        facts = pattern.placement.choose(
-            msgspec.structs.replace(facts, pipeline=pipeline), link.world, measured.pipeline
-        )
+        pipeline = replace(facts.pipeline, speeds=measured.neighbours)
+        facts = pattern.placement.choose(replace(facts, pipeline=pipeline), link.world, measured.pipeline)
         assert facts.pipeline is not None
         if facts.pipeline.settled != measured.pipeline:
-            measured = msgspec.structs.replace(measured, pipeline=facts.pipeline.settled)
-            news, is_new = msgspec.to_builtins(measured), True
-    config = msgspec.structs.replace(config, measured=measured)
-    told = f"auto, {how}" if how else "auto"
-    choice = f"{measured.compress} ({told}: {measured.why})" if measured and measured.compress else ""
-    return Resolved(config, facts, pattern, speed, choice, news, is_new)
+            measured = replace(measured, pipeline=facts.pipeline.settled)
+            news = msgspec.to_builtins(measured)
+    return Resolved(
+        config=replace(config, measured=measured),
+        facts=facts,
+        pattern=pattern,
+        speed=speed,
+        choice=choice,
+        news=news,
+        is_new=news is not None,
+    )
 
 
 def with_compress(config: Config, compress: str) -> Config:
-    return msgspec.structs.replace(config, pattern_options={**config.pattern_options, "compress": compress})
+    return replace(config, pattern_options={**config.pattern_options, "compress": compress})
 
 
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
     """Return the codecs that "auto" may choose for this task, and a note on those that are excluded."""
-    lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.optimizer.momentum is None]
-    words = [
-        f"{', '.join(lost)} excluded: {facts.optimizer.name} has no momentum that can be applied before compression "
-        f"({facts.optimizer.why_no_momentum})"
-    ]
-    return [c for c in pattern.capabilities.auto_codecs if c not in lost], words if lost else []
+    codecs = list(pattern.capabilities.auto_codecs)
+    excluded = [codec for codec in codecs if parse(codec).takes_momentum]
+    if not excluded or facts.optimizer.momentum is not None:
+        return codecs, []
+    note = (
+        f"{', '.join(excluded)} excluded: {facts.optimizer.name} has no momentum that can be applied before "
+        f"compression ({facts.optimizer.why_no_momentum})"
+    )
+    return [codec for codec in codecs if codec not in excluded], [note]
 
 
 #: The codecs that `weft probe` times, least lossy first.
 PROBED_CODECS = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.01", "randomk:0.01", "blocks:0.01")
 
 
-def survey(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
+def survey(config: Config, session: Session, observer: Observer, progress: Callable[[str], None]) -> Probe:
     """Measure the links and codecs on the task's gradients, or on 25 MB of matrices if there is no task."""
     if config.workers == 1:
         raise ConfigError(
             "Measuring communication speed requires at least 2 workers, but there is only one. Use --workers 2 or "
             "more, or start more processes."
         )
-    alone = not (config.task.target or config.task.pickled)
+
+    # Find the sizes of the gradients.
     place_processes(config, session)
-    say("the task" if not alone else "the device")
-    entry = "weft.runtime.benchmark:report_default_facts" if alone else "weft.runtime.main:learn_facts"
-    config, facts = learn_facts(session, observer, config, entry, run_dir="")
-    if alone:
-        config = msgspec.structs.replace(config, steps=1, batch=config.workers)
+    if config.task.target or config.task.pickled:
+        progress("the task")
+        config, facts = learn_facts(session, observer, config, run_dir="")
+        what = f"the gradients of {config.task.name}"
+    else:
+        progress("the device")
+        entry = "weft.runtime.benchmark:report_default_facts"
+        config, facts = learn_facts(session, observer, config, entry, run_dir="")
+        config = replace(config, steps=1, batch=config.workers)
+        what = "25 MB of matrices"
+
+    # Measure the links, and time every codec.
     transport, _ = pick_transport(config, session, config.workers, facts.device)
     hosts = hosts_of(range(config.workers), session.hosts) if transport == HIERARCHICAL else ()
     link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.device, hosts=hosts)
     pattern = registry.build(config.pattern, config.pattern_options)
     candidates, _ = candidates_of(pattern, facts)
-    order = MeasureRequest(
+    request = MeasureRequest(
         config=config,
         facts=facts,
         transport=transport,
@@ -299,22 +361,24 @@ def survey(config: Config, session: Session, observer: Observer, say: Callable[[
         hosts=[len(ranks) for ranks in hosts],
         thorough=True,
     )
-    found = measure(order, link, session, observer, say)
+    results = measure(request, link, session, observer, progress)
+
+    # Recommend one of the codecs that "auto" may choose.
     nbytes = sum(facts.gradient_bytes.values())
-    whole, *ways = found.ways
-    allowed = [way for way in ways if way.compress in candidates]
+    uncompressed, *ways = results.ways
+    allowed = [option for option in ways if option.compress in candidates]
     if transport in SAME_MEMORY:
         choice = Choice(NONE, "compression does not help on one host")
     else:
-        choice = choose(whole, allowed, found.links[-1].speed, nbytes, facts.step_s)
+        choice = choose(uncompressed, allowed, results.links[-1].speed, nbytes, facts.step_s)
     return Probe(
         world=config.workers,
         transport=transport,
-        links=found.links,
-        what="25 MB of matrices" if alone else f"the gradients of {config.task.name}",
+        links=results.links,
+        what=what,
         nbytes=nbytes,
         compressible=sum(p.nbytes for p in facts.params if p.trainable and not p.sparse and is_compressed(p.shape)),
         step_s=facts.step_s,
-        ways=found.ways,
+        ways=results.ways,
         choice=choice,
     )

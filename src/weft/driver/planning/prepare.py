@@ -64,18 +64,34 @@ def prepare(
         found: The checkpoint to resume from, if any.
         notes: Extra notes for the plan.
     """
-    run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
-    placed, unplaced = place_processes(config, session)
+    # 1. Preflight: run one step of the task in a temporary worker.
+    placement_notes, placement_warnings = place_processes(config, session)
     config, facts = learn_facts(
-        session, observer, config, run_dir=run_dir, saved=saved, is_checked=session.is_task_checked
+        session,
+        observer,
+        config,
+        run_dir=str(folder.path) if folder else "",
+        saved=found.model if found else {},
+        is_checked=session.is_task_checked,
     )
     if folder is not None:
-        model_bytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
+        model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
         check_writable(folder.checkpoints, model_bytes + facts.optimizer.state_bytes)
+
+    # 2. Resolve the "auto" settings.
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
-    notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes) if found else (notes, [])
+
+    # 3. Build the plan and report it.
+    warnings: list[str] = []
+    if found:
+        notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes)
     shown = observer.choices if isinstance(observer, Observers) else {}
-    prepared = plan(choices, shown, [*notes, *choices.notes, *placed], [*warnings, *unplaced])
+    prepared = plan(
+        choices,
+        shown,
+        notes=[*notes, *choices.notes, *placement_notes],
+        warnings=[*warnings, *placement_warnings],
+    )
     observer.on_plan(prepared.plan)
     if folder is None:  # otherwise the supervisor reports and logs them
         for text in prepared.warnings:
@@ -84,7 +100,11 @@ def prepare(
 
 
 def add_resume_notes(
-    found: NewestCheckpoint, folder: RunFolder | None, config: Config, resolved: Resolved, notes: Sequence[str]
+    found: NewestCheckpoint,
+    folder: RunFolder | None,
+    config: Config,
+    resolved: Resolved,
+    notes: Sequence[str],
 ) -> tuple[list[str], list[str]]:
     """Extend ``notes`` with what has changed since the checkpoint was saved.
 
@@ -94,19 +114,21 @@ def add_resume_notes(
     if folder is None:
         return notes, []
     notes += changed_metric_notes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
-    other_data = changed_data_warning(folder.origin().samples, resolved.facts.samples, config.cluster)
-    return ([other_data, *notes], [other_data]) if other_data else (notes, [])
+    data_warning = changed_data_warning(folder.origin().samples, resolved.facts.samples, config.cluster)
+    if data_warning:
+        return [data_warning, *notes], [data_warning]
+    return notes, []
 
 
 @dataclass(frozen=True)
 class Choices:
-    """The resolved settings of a run. ``in_words`` and ``notes`` describe them for the plan."""
+    """The resolved settings of a run. ``descriptions`` and ``notes`` describe them for the plan."""
 
     resolved: Resolved
     transport: TransportChoice
     total_steps: int
-    short: Shortage | None
-    in_words: dict[str, str]
+    shortage: Shortage | None
+    descriptions: dict[str, str]
     notes: list[str]
 
 
@@ -126,30 +148,40 @@ def choose(
     pattern = registry.build(config.pattern, config.pattern_options)
     if found:
         check_pattern_switch(found, pattern)
+
+    # Choose the transport, and then the settings that depend on its speed or on the task.
     transport = choose_transport(config, facts, pattern, session)
     resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
     done = found.step if found else 0
     resolved, total = adapt_to_task(resolved, done)
-    config, watched = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
+    config, notes = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
     resolved = dataclasses.replace(resolved, config=config)
-    compared = describe_check(resolved.config, resolved.facts, resolved.pattern, total)
-    short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-    if short and short.certain and not only_plan:
-        raise ConfigError(short.text)
-    notes: list[str] = []
-    if resolved.is_new and not short and pays(resolved, transport.links, total - done):
+    descriptions = describe_check(config, resolved.facts, resolved.pattern, total)
+
+    # Reject a run that cannot fit in memory.
+    shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
+    if shortage and shortage.certain and not only_plan:
+        raise ConfigError(shortage.text)
+
+    # Time the best pipeline schedules, if the run is long enough to benefit.
+    if resolved.is_new and not shortage and pays(resolved, transport.links, total - done):
         if only_plan and resolved.pattern.placement.trial_mode != "always":
-            notes = [
-                (
-                    "The run will time the most promising schedules before training. To time them now, add -o "
-                    "trial=always."
-                )
-            ]
+            notes.append(
+                "The run will time the most promising schedules before training. To time them now, add -o trial=always."
+            )
         else:
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
-            short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-    in_words = {"compress": resolved.choice} if resolved.choice else {}
-    return Choices(resolved, transport, total, short, in_words | compared, [*watched, *notes])
+            shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
+    if resolved.choice:
+        descriptions = {"compress": resolved.choice} | descriptions
+    return Choices(
+        resolved=resolved,
+        transport=transport,
+        total_steps=total,
+        shortage=shortage,
+        descriptions=descriptions,
+        notes=notes,
+    )
 
 
 def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
@@ -158,7 +190,8 @@ def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     Returns the updated ``resolved`` and the run's total number of steps. ``done`` is the number of steps that a resumed
     run has already completed.
     """
-    config, facts = resolved.config, resolved.facts
+    config = resolved.config
+    facts = resolved.facts
     pattern = resolved.pattern.resolver.resolved(facts, config)
     pattern.check(facts, config)
     total = pattern.workload.total_updates(facts, config)
@@ -177,22 +210,45 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
 
     ``shown`` holds extra plan entries from the run's observers, such as a tracker's address.
     """
-    resolved, total = choices.resolved, choices.total_steps
-    config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
+    resolved = choices.resolved
+    total = choices.total_steps
+    config = resolved.config
+    facts = resolved.facts
+    pattern = resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    used = host_memory_of(pattern, facts, config, choices.transport.name)
-    # Snapshots are in this machine's memory, but the preflight may have measured another's.
-    left = min(facts.memory_left, memory_left()) if config.hosts else facts.memory_left
-    saving = choose_saving(config, msgspec.structs.replace(facts, memory_left=left), pattern, total, used)
+
+    # Choose how to save, given the memory that training leaves free.
+    used_bytes = host_memory_of(pattern, facts, config, choices.transport.name)
+    free_bytes = facts.memory_left
+    if config.hosts:  # snapshots are in this machine's memory, but the preflight may have measured another's
+        free_bytes = min(free_bytes, memory_left())
+    saving = choose_saving(config, msgspec.structs.replace(facts, memory_left=free_bytes), pattern, total, used_bytes)
+
+    # Describe the run.
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
-    if choices.short:
-        plan.notes.insert(0, choices.short.text)
-    plan.choices.update({**choices.in_words, **shown})
-    if config.attackers and (borne := pattern.recovery.byzantine_tolerance(config)) and config.attackers > borne:
-        too_many = (
-            f"attackers={config.attackers} is more than the {borne} that the aggregation rule (-o combine=) tolerates "
-            "here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
-        )
-        warnings = [*warnings, too_many]
-    warnings = [*warnings, *pattern.resolver.warnings(facts, config)]
-    return Prepared(config, pattern, facts, plan, links, total, saving, resolved.news, [*warnings, *facts.warnings])
+    if choices.shortage:
+        plan.notes.insert(0, choices.shortage.text)
+    plan.choices.update(choices.descriptions, **shown)
+
+    # Collect the warnings.
+    warnings = list(warnings)
+    if config.attackers:
+        tolerated = pattern.recovery.byzantine_tolerance(config)
+        if tolerated and config.attackers > tolerated:
+            warnings.append(
+                f"attackers={config.attackers} is more than the {tolerated} that the aggregation rule (-o combine=) "
+                "tolerates here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
+            )
+    warnings += pattern.resolver.warnings(facts, config)
+    warnings += facts.warnings
+    return Prepared(
+        config=config,
+        pattern=pattern,
+        facts=facts,
+        plan=plan,
+        links=links,
+        total_steps=total,
+        saving=saving,
+        news=resolved.news,
+        warnings=warnings,
+    )
