@@ -80,7 +80,7 @@ class Combine:
             )
         if self.chosen < 1:
             raise ConfigError(f"combine.chosen={self.chosen} is invalid. Use an integer of 1 or more.")
-        if not (self.radius > 0 and math.isfinite(self.radius)):
+        if not 0 < self.radius < math.inf:
             raise ConfigError(f"combine.radius={self.radius} is invalid. Use a finite number above 0.")
 
     @property
@@ -92,17 +92,19 @@ class Combine:
         """The minimum number of updates that the rule needs."""
         return self.least_without(0)
 
-    def bears(self, members: int) -> int:
+    def max_byzantine(self, members: int) -> int:
         """Return how many Byzantine participants the rule tolerates in a group of size ``members``.
 
         The mean tolerates none. A robust rule tolerates ``f``, or just under half of the group if ``f`` is not set.
         """
         return (self.f or (members - 1) // 2) if self.robust else 0
 
+    bears = max_byzantine  # the name in earlier releases
+
     def least_without(self, known: int) -> int:
         """Return the minimum number of updates needed after ``known`` Byzantine participants were excluded."""
-        liars = max(0, self.f - known)
-        return max(2 * liars + {"krum": 3}.get(self.rule, 1), self.chosen)
+        f = max(0, self.f - known)
+        return max(2 * f + {"krum": 3}.get(self.rule, 1), self.chosen)
 
     def __call__(self, rows: Tensor, known: int = 0) -> Tensor:
         """Aggregate the updates.
@@ -114,18 +116,18 @@ class Combine:
         Returns:
             The aggregate, of shape (N,).
         """
-        liars = max(0, self.f - known)
+        f = max(0, self.f - known)
         from weft.aggregate import robust
 
         rules: dict[str, Callable[[Tensor], Tensor]] = {
             "mean": lambda rows: rows.mean(0),
             "median": robust.median,
-            "trimmed": partial(robust.trimmed_mean, liars=liars),
-            "krum": partial(robust.krum, liars=liars, chosen=self.chosen),
+            "trimmed": partial(robust.trimmed_mean, f=f),
+            "krum": partial(robust.krum, f=f, chosen=self.chosen),
             "geometric": robust.geometric_median,
             "clip": partial(robust.centered_clip, radius=self.radius),
         }
-        return rules[self.rule](robust.nearest_neighbor_mixing(rows, liars) if self.nearest else rows)
+        return rules[self.rule](robust.nearest_neighbor_mixing(rows, f) if self.nearest else rows)
 
     def __str__(self) -> str:
         mixing = " with nearest-neighbor mixing" * self.nearest

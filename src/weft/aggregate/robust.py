@@ -20,33 +20,31 @@ def median(rows: Tensor) -> Tensor:
     return trimmed_mean(rows, (len(rows) - 1) // 2)
 
 
-def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
+def trimmed_mean(rows: Tensor, f: int) -> Tensor:
     """Return the mean of each coordinate after dropping its most extreme values (Yin et al. 2018).
 
     Args:
-        rows: Updates of shape (K, N). K must exceed ``2 * liars``.
-        liars: Number of Byzantine updates to tolerate. This many values are dropped at each end.
+        rows: Updates of shape (K, N). K must exceed ``2 * f``.
+        f: Number of Byzantine updates to tolerate. This many values are dropped at each end.
     """
-    if len(rows) <= 2 * liars:
-        raise ValueError(
-            f"The trimmed mean with f={liars} needs at least {2 * liars + 1} updates, but got {len(rows)}."
-        )
-    return rows.sort(0).values[liars : len(rows) - liars].mean(0)
+    if len(rows) <= 2 * f:
+        raise ValueError(f"The trimmed mean with f={f} needs at least {2 * f + 1} updates, but got {len(rows)}.")
+    return rows.sort(0).values[f : len(rows) - f].mean(0)
 
 
-def krum(rows: Tensor, liars: int, chosen: int = 1) -> Tensor:
+def krum(rows: Tensor, f: int, chosen: int = 1) -> Tensor:
     """Average the updates that are closest to their neighbors (Krum; Blanchard et al. 2017, arXiv 1703.02757).
 
-    Each row is scored by the sum of squared distances to its ``K - liars - 2`` nearest neighbors.
+    Each row is scored by the sum of squared distances to its ``K - f - 2`` nearest neighbors.
 
     Args:
-        rows: Updates of shape (K, N). K must be at least ``2 * liars + 3``.
-        liars: Number of Byzantine updates to tolerate.
+        rows: Updates of shape (K, N). K must be at least ``2 * f + 3``.
+        f: Number of Byzantine updates to tolerate.
         chosen: Number of lowest-scoring rows to average.
     """
-    near = len(rows) - liars - 2
-    if len(rows) < 2 * liars + 3:
-        raise ValueError(f"Krum with f={liars} needs at least {2 * liars + 3} updates, but got {len(rows)}.")
+    near = len(rows) - f - 2
+    if len(rows) < 2 * f + 3:
+        raise ValueError(f"Krum with f={f} needs at least {2 * f + 3} updates, but got {len(rows)}.")
     between = distances(rows, rows).square().sort(1).values  # column 0 is each row's distance to itself
     best = between[:, 1 : near + 1].sum(1).argsort(stable=True)[:chosen]
     return rows[best.sort().values].mean(0)
@@ -81,13 +79,13 @@ def centered_clip(rows: Tensor, radius: float = 1.0) -> Tensor:
     return point
 
 
-def nearest_neighbor_mixing(rows: Tensor, liars: int) -> Tensor:
-    """Replace each of the K rows with the mean of its nearest rows, leaving out the ``liars`` most distant ones.
+def nearest_neighbor_mixing(rows: Tensor, f: int) -> Tensor:
+    """Replace each of the K rows with the mean of its nearest rows, leaving out the ``f`` most distant ones.
 
     This is nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772). It reduces the spread of honest updates
     when workers train on different data.
     """
-    near = distances(rows, rows).argsort(dim=1, stable=True)[:, : len(rows) - liars]
+    near = distances(rows, rows).argsort(dim=1, stable=True)[:, : len(rows) - f]
     return torch.stack([rows[each.sort().values].mean(0) for each in near])
 
 

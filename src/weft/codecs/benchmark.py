@@ -67,10 +67,10 @@ def measure(
     spec = parse(compress)
     given = _values(sum(shape.numel() for _, shape in segments), dtype, device)
     feedback = build(spec, segments, given, momentum=momentum if spec.takes_momentum else None)
-    x, runs, begun = given.clone(), list[CodecSpeed](), time.perf_counter()
+    x, runs, started_s = given.clone(), list[CodecSpeed](), time.perf_counter()
     while len(runs) < MAX_RUNS:
         x.copy_(given)
-        if agree(time.perf_counter() - begun) > budget_s and len(runs) >= 2:
+        if agree(time.perf_counter() - started_s) > budget_s and len(runs) >= 2:
             break
         runs.append(_run(feedback, x, Keys(0, len(runs), 0), world))
     warm = runs[1:]  # the first run includes page faults
@@ -92,17 +92,17 @@ def _run(feedback: CodecWrapper, x: torch.Tensor, keys: Keys, world: int) -> Cod
     arrivals, gathers = 1, False
     exchanging = feedback.exchange(x, keys, world)
     begin = _now(x)
-    asked = next(exchanging)
+    request = next(exchanging)
     while True:
-        left = _now(x)
+        encoded_s = _now(x)
         answer = None
-        if isinstance(asked, Gather):
+        if isinstance(request, Gather):
             arrivals, gathers = min(world, MAX_ARRIVALS), True
-            answer = [asked.payload] * arrivals
+            answer = [request.payload] * arrivals
         try:
-            asked = exchanging.send(answer)
+            request = exchanging.send(answer)
         except StopIteration:
-            return CodecSpeed(left - begin, (_now(x) - left) / arrivals, gathers)
+            return CodecSpeed(encoded_s - begin, (_now(x) - encoded_s) / arrivals, gathers)
 
 
 def _now(x: torch.Tensor) -> float:

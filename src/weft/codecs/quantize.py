@@ -23,7 +23,7 @@ BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Blocks(GatheredCodec):
-    """The base class of block quantizers. Subclasses implement ``_quantize`` and ``_levels`` for one chunk.
+    """The base class of block quantizers. Subclasses implement ``_quantize`` for one chunk.
 
     A payload holds one float32 scale per ``block`` elements, followed by ``bits`` bits per element. Chunks end on block
     boundaries.
@@ -68,43 +68,45 @@ class Blocks(GatheredCodec):
         scales, codes = self.parts(payload, x)
         noise = self._noise(keys, x.device)
         for values, blocks, width in self.pieces(len(x)):
-            given, now = x[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
+            chunk, buffer = x[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
             if plus is not None:
-                given.add_(plus[values].view(-1, width))
-            self._quantize(given, now, scales[blocks], self.codes_of(codes, values), noise)
+                chunk.add_(plus[values].view(-1, width))
+            self._quantize(chunk, buffer, scales[blocks], self.codes_of(codes, values), noise)
             if plus is not None:
-                self._levels(self.codes_of(codes, values), now)
-                given.sub_(now.mul_(scales[blocks, None]))
+                self._levels(self.codes_of(codes, values), buffer)
+                chunk.sub_(buffer.mul_(scales[blocks, None]))
         return payload
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float, clear: bool) -> None:
         work, parts = self.work(out), [self.parts(payload, out) for payload in payloads]
         for values, blocks, width in self.pieces(len(out)):
-            total, now = out[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
+            total, buffer = out[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
             for k, (scales, codes) in enumerate(parts):
-                into = total if clear and k == 0 else now
+                into = total if clear and k == 0 else buffer
                 self._levels(self.codes_of(codes, values), into)
                 into.mul_(scales[blocks, None])
-                if into is now:
-                    total.add_(now, alpha=alpha)
+                if into is buffer:
+                    total.add_(buffer, alpha=alpha)
 
-    def _noise(self, keys: Keys, device: torch.device) -> Noise | None:
+    def _noise(self, keys: Keys, device: torch.device) -> RoundingNoise | None:
         return None
 
     @abstractmethod
-    def _quantize(self, given: Tensor, now: Tensor, scales: Tensor, codes: Tensor, noise: Noise | None) -> None:
+    def _quantize(
+        self, chunk: Tensor, buffer: Tensor, scales: Tensor, codes: Tensor, noise: RoundingNoise | None
+    ) -> None:
         """Quantize one chunk.
 
         Args:
-            given: Input of shape (blocks, width).
-            now: Scratch buffer of the same shape.
+            chunk: Input of shape (blocks, width).
+            buffer: Scratch buffer of the same shape.
             scales: Output for the scale of each block.
             codes: Output for the quantized elements.
         """
 
-    @abstractmethod
-    def _levels(self, codes: Tensor, now: Tensor) -> None:
-        """Unpack ``codes`` into the buffer ``now`` of shape (blocks, width), without applying the scales."""
+    def _levels(self, codes: Tensor, buffer: Tensor) -> None:
+        """Unpack ``codes`` into ``buffer`` of shape (blocks, width), without applying the scales."""
+        buffer.copy_(codes.view(torch.int8).view(buffer.shape))
 
 
 class Int8(Blocks):
@@ -118,14 +120,13 @@ class Int8(Blocks):
     def __init__(self, block: int = 1024) -> None:
         super().__init__(block, 8)
 
-    def _quantize(self, given: Tensor, now: Tensor, scales: Tensor, codes: Tensor, noise: Noise | None) -> None:
-        largest = largest_magnitudes(given, now)
+    def _quantize(
+        self, chunk: Tensor, buffer: Tensor, scales: Tensor, codes: Tensor, noise: RoundingNoise | None
+    ) -> None:
+        largest = largest_magnitudes(chunk, buffer)
         torch.div(largest, 127, out=scales)
-        torch.mul(given, (127 / largest).nan_to_num_(posinf=0.0)[:, None], out=now)
-        codes.view(torch.int8).view(now.shape).copy_(now.round_())
-
-    def _levels(self, codes: Tensor, now: Tensor) -> None:
-        now.copy_(codes.view(torch.int8).view(now.shape))
+        torch.mul(chunk, (127 / largest).nan_to_num_(posinf=0.0)[:, None], out=buffer)
+        codes.view(torch.int8).view(buffer.shape).copy_(buffer.round_())
 
 
 def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
@@ -136,7 +137,7 @@ def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
     return torch.abs(rows, out=work).view(BITS[rows.element_size()]).amax(1).view(rows.dtype)
 
 
-class Noise:
+class RoundingNoise:
     """A source of uniform noise in [-1/2, 1/2) for stochastic rounding.
 
     On the CPU, the noise has only 16 bits of resolution, which is faster to generate and enough for 127 levels.
@@ -146,12 +147,12 @@ class Noise:
         self.bits = np.random.SFC64(seed)
         self.generator = torch.Generator(device).manual_seed(seed >> 1)
 
-    def add_to(self, now: Tensor, work: Tensor) -> None:
-        if now.is_cpu:
-            drawn = self.bits.random_raw(-(-now.numel() // 4)).view(np.int16)[: now.numel()]
-            now.add_(work.copy_(torch.from_numpy(drawn).view(now.shape)), alpha=2.0**-16)
+    def add_to(self, buffer: Tensor, work: Tensor) -> None:
+        if buffer.is_cpu:
+            samples = self.bits.random_raw(-(-buffer.numel() // 4)).view(np.int16)[: buffer.numel()]
+            buffer.add_(work.copy_(torch.from_numpy(samples).view(buffer.shape)), alpha=2.0**-16)
         else:
-            now.add_(work.uniform_(-0.5, 0.5, generator=self.generator))
+            buffer.add_(work.uniform_(-0.5, 0.5, generator=self.generator))
 
 
 class Qsgd(Blocks):
@@ -168,29 +169,30 @@ class Qsgd(Blocks):
         super().__init__(block, 8 if levels > 7 else 4)
         self.levels = levels
 
-    def _noise(self, keys: Keys, device: torch.device) -> Noise:
-        return Noise(keys.own(), device)
+    def _noise(self, keys: Keys, device: torch.device) -> RoundingNoise:
+        return RoundingNoise(keys.own(), device)
 
-    def _quantize(self, given: Tensor, now: Tensor, scales: Tensor, codes: Tensor, noise: Noise | None) -> None:
+    def _quantize(
+        self, chunk: Tensor, buffer: Tensor, scales: Tensor, codes: Tensor, noise: RoundingNoise | None
+    ) -> None:
         assert noise is not None
-        norm = torch.linalg.vector_norm(given, dim=1)
+        norm = torch.linalg.vector_norm(chunk, dim=1)
         torch.div(norm, self.levels, out=scales)
-        torch.mul(given, (self.levels / norm).nan_to_num_(posinf=0.0)[:, None], out=now)
-        noise.add_to(now, self._scratch("noise", now.numel(), now.dtype, now.device).view(now.shape))
-        now.round_().clamp_(-self.levels, self.levels)
+        torch.mul(chunk, (self.levels / norm).nan_to_num_(posinf=0.0)[:, None], out=buffer)
+        noise.add_to(buffer, self._scratch("noise", buffer.numel(), buffer.dtype, buffer.device).view(buffer.shape))
+        buffer.round_().clamp_(-self.levels, self.levels)
         if self.bits == 8:
-            codes.view(torch.int8).view(now.shape).copy_(now)
+            codes.view(torch.int8).view(buffer.shape).copy_(buffer)
         else:
-            pairs = torch.nn.functional.pad((now.view(-1) + self.levels).to(torch.uint8), (0, now.numel() % 2)).view(
-                -1, 2
-            )
+            unsigned = (buffer.view(-1) + self.levels).to(torch.uint8)
+            pairs = torch.nn.functional.pad(unsigned, (0, len(unsigned) % 2)).view(-1, 2)
             torch.bitwise_or(pairs[:, 0], pairs[:, 1] << 4, out=codes)
 
-    def _levels(self, codes: Tensor, now: Tensor) -> None:
+    def _levels(self, codes: Tensor, buffer: Tensor) -> None:
         if self.bits == 8:
-            now.copy_(codes.view(torch.int8).view(now.shape))
+            super()._levels(codes, buffer)
         else:
-            now.view(-1).copy_(torch.stack([codes & 15, codes >> 4], 1).view(-1)[: now.numel()]).sub_(self.levels)
+            buffer.view(-1).copy_(torch.stack([codes & 15, codes >> 4], 1).view(-1)[: buffer.numel()]).sub_(self.levels)
 
 
 class MatrixLayout(NamedTuple):
@@ -222,7 +224,7 @@ class MatrixLayout(NamedTuple):
         return self.rows * self.columns
 
 
-class Part(NamedTuple):
+class SignedMatrix(NamedTuple):
     """Views of one matrix and of the scales and sign bits that encode it in the payload."""
 
     values: Tensor  # (rows, columns)
@@ -284,11 +286,11 @@ class Sign(GatheredCodec):
             yield slice(at, middle), slice(middle, stop), slice(begin, end)
             at, begin = stop, end
 
-    def _parts(self, x: Tensor, payload: Tensor) -> Iterator[Part]:
+    def _parts(self, x: Tensor, payload: Tensor) -> Iterator[SignedMatrix]:
         factors, codes = self._split(payload, x)
         for t, (rows, columns, signs) in zip(self.tables, self._sections(), strict=True):
             values = x[t.start : t.start + t.numel].view(t.rows, t.columns)
-            yield Part(values, factors[rows], factors[columns], codes[signs])
+            yield SignedMatrix(values, factors[rows], factors[columns], codes[signs])
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
         if plus is not None:
@@ -312,7 +314,7 @@ class Sign(GatheredCodec):
             part.rows.copy_(rows.div_(len(columns)))
         return payload
 
-    def _best(self, part: Part, rows: Tensor, columns: Tensor) -> Tensor:
+    def _best(self, part: SignedMatrix, rows: Tensor, columns: Tensor) -> Tensor:
         """Return the least-squares factor that best fits the estimated magnitudes to the actual ones."""
         found = torch.zeros_like(rows)
         for place, values, _ in part.pieces():

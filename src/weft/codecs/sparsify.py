@@ -290,9 +290,9 @@ class RandomK(Sparsifier):
             return torch.empty(0, dtype=torch.int64, device=device)
         bounds = np.arange(k + 1) * numel // k
         sizes = np.diff(bounds)
-        turn = int(sizes.max())
-        begin = keys.shared(turn).random(k) * sizes
-        return torch.from_numpy(bounds[:-1] + (begin.astype(np.int64) + keys.number % turn) % sizes).to(device)
+        cycle = int(sizes.max())
+        begin = keys.shared(cycle).random(k) * sizes
+        return torch.from_numpy(bounds[:-1] + (begin.astype(np.int64) + keys.number % cycle) % sizes).to(device)
 
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
         payload = self._scratch("payload", num_kept(self.ratio, len(x)), x.dtype, x.device)
@@ -328,11 +328,11 @@ class RandomBlocks(Sparsifier):
         total, m = -(-numel // self.block), self._num_chosen(numel)
         if not m:
             return np.empty(0, np.int64)
-        turn = -(-total // m)
-        drawn_for = (total, keys.seed, keys.number // turn, turn)
-        if self._order is None or self._order[0] != drawn_for:
-            self._order = drawn_for, keys.shared(turn).permutation(total)
-        first = keys.number % turn * m
+        cycle = -(-total // m)
+        cache_key = (total, keys.seed, keys.number // cycle, cycle)
+        if self._order is None or self._order[0] != cache_key:
+            self._order = cache_key, keys.shared(cycle).permutation(total)
+        first = keys.number % cycle * m
         return np.sort(np.take(self._order[1], range(first, first + m), mode="wrap"))
 
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
