@@ -15,9 +15,9 @@ from weft.patterns.update import Dense, Entry, Rows, Update
 def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
     """Add the parameters' gradients to the update ``into``, and return that update.
 
-    Dense gradients are not copied. The parameters named in ``sparse`` get ``Rows`` entries. A dense parameter without a
-    gradient gets no entry instead of zeros, because optimizers such as AdamW update a parameter even if its gradient is
-    zero.
+    Dense gradients are not copied. The parameters named in ``sparse`` get ``Rows`` entries. A dense parameter
+    without a gradient gets no entry instead of zeros, because optimizers such as AdamW update a parameter even
+    if its gradient is zero.
     """
     for name, p in params.items():
         if name in sparse:
