@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -78,8 +77,8 @@ def server_app(task: Task, pattern: Federated, **settings: Any) -> ServerApp:
     """
     check_task(task)
     _check_pattern(pattern)
-    own = construct(_Settings, settings, "server_app")
-    quorum_of(pattern, len(own.sites), own.quorum)
+    parsed = construct(_Settings, settings, "server_app")
+    quorum_of(pattern, len(parsed.sites), parsed.quorum)
 
     def main(grid: Grid, context: Context) -> None:
         merged = construct(_Settings, settings | context.run_config, "the run config")
@@ -125,8 +124,11 @@ def _reply(message: Message, context: Context) -> Message:
     try:
         if not path.name:
             raise ConfigError("The node config names no site file. Pass --node-config 'site=\"/path/north.toml\"'.")
-        offer, request = (messages.decode_request(_field(message, key, bytes)) for key in ("offer", "request"))
+        offer = messages.decode_request(_field(message, "offer", bytes))
+        request = messages.decode_request(_field(message, "request", bytes))
         assert isinstance(offer, Offer)
+
+        # Flower starts a new process for each message, so the site accepts the offer again each time.
         file = SiteFile.read(path)
         with contextlib.chdir(path.absolute().parent), contextlib.closing(Site(file, log.info)) as site:
             try:
@@ -139,7 +141,8 @@ def _reply(message: Message, context: Context) -> Message:
     except Exception:
         log.exception("The site cannot answer the request.")
         answer = messages.encode(Answer(Declined(TASK_FAILED)))
-    return Message(_content(name=str(context.node_config.get("name", path.stem)), answer=answer), reply_to=message)
+    name = str(context.node_config.get("name", path.stem))
+    return Message(_content(name=name, answer=answer), reply_to=message)
 
 
 def _content(**fields: Any) -> RecordDict:
@@ -150,7 +153,8 @@ def _field(message: Message, key: str, kind: type) -> Any:
     """Return a field of ``_content``. Raise ValueError if the message does not have it."""
     if message.has_error():
         raise ValueError(f"Flower reports error {message.error.code}")
-    if not isinstance(value := message.content.config_records.get("weft", ConfigRecord()).get(key), kind):
+    value = message.content.config_records.get("weft", ConfigRecord()).get(key)
+    if not isinstance(value, kind):
         raise ValueError("the message does not come from a Weft app")
     return value
 
@@ -163,7 +167,8 @@ class _Server:
     """Runs a federation's rounds, with Flower's grid as the transport."""
 
     def __init__(self, task: Task, pattern: Federated, settings: _Settings, grid: Grid, run: str) -> None:
-        self.settings, self.grid = settings, grid
+        self.settings = settings
+        self.grid = grid
         self.federation = Federation(
             task,
             pattern,
@@ -181,36 +186,48 @@ class _Server:
         self.rejected: dict[int, str] = {}  # the names that the other nodes gave
 
     def run(self) -> None:
-        federation, rounds, every = self.federation, self.federation.pattern.rounds, self.settings.eval_every
+        federation = self.federation
+        rounds = federation.pattern.rounds
+        eval_every = self.settings.eval_every
         path = Path(self.settings.output).absolute() / f"{federation.offer.run}.safetensors"
         path.parent.mkdir(parents=True, exist_ok=True)
+
+        # The first round waits briefly for all sites. After that, a quorum is enough.
         self._wait_for_sites(len(federation.names), min(START_S, self.settings.wait_s))
         failed = 0
         while federation.round < rounds:
             if not self._wait_for_sites(federation.quorum, self.settings.wait_s):
                 absent = ", ".join(name for name in federation.names if name not in self._present())
                 raise WeftError(f"A round needs {federation.quorum} sites, but {absent} declined or did not connect.")
+
+            # Train one round, and repeat it if too few sites deliver an update.
             try:
                 loss = federation.train(self._ask, self._present())
             except RoundAbandoned as error:
-                _warn(text := f"Round {federation.round + 1} was abandoned: {error.message}.")
+                text = f"Round {federation.round + 1} was abandoned: {error.message}."
+                _warn(text)
                 if len({*federation.names} - federation.out_of_budget) < federation.quorum:
                     _warn("The run ends early, because the sites' privacy budget is used up.")
                     break
-                if (failed := failed + 1) == MAX_FAILED_ROUNDS:
+                failed += 1
+                if failed == MAX_FAILED_ROUNDS:
                     raise WeftError(f"{text} That is {failed} failures in a row.") from None
                 continue
             failed = 0
             self._log({} if loss is None else {messages.TRAIN_LOSS: loss})
-            if every and federation.round % every == 0 and federation.round < rounds:
+            if eval_every and federation.round % eval_every == 0 and federation.round < rounds:
                 self._log(federation.evaluate(self._ask, sorted(self.nodes)))
+
+        # Save and evaluate the final model.
         safetensors.torch.save_model(federation.model, str(path))
         self._log(federation.evaluate(self._ask, sorted(self.nodes)))
         log.info(f"saved the model to {path}")
 
     def _log(self, metrics: Mapping[str, float]) -> None:
         federation = self.federation
-        values = {**metrics, "epsilon": federation.epsilon if federation.pattern.privacy else math.nan}
+        values = dict(metrics)
+        if federation.pattern.privacy:
+            values["epsilon"] = federation.epsilon
         shown = [f"{name} {value:.4g}" for name, value in values.items() if not math.isnan(value)]
         log.info(sanitize(", ".join([f"round {federation.round} of {federation.pattern.rounds}", *shown])))
 
@@ -219,21 +236,28 @@ class _Server:
 
     def _wait_for_sites(self, needed: int, timeout_s: float) -> bool:
         """Send the offer to new nodes until ``needed`` sites are present. Return False if that does not happen."""
-        federation, deadline = self.federation, time.monotonic() + timeout_s
+        federation = self.federation
+        deadline = time.monotonic() + timeout_s
         while True:
+            # Drop the nodes that went offline, and admit or reject the new ones.
             online = set(self.grid.get_node_ids())
             self.nodes = {name: node for name, node in self.nodes.items() if node in online}
             new = online - {*self.nodes.values(), *self.rejected}
-            for node, (name, answer) in self._exchange(dict.fromkeys(new, federation.offer)).items():
+            answers = self._exchange(dict.fromkeys(new, federation.offer))
+            for node, (name, answer) in answers.items():
                 if name not in federation.names:
                     why = f"The run's sites are {', '.join(federation.names)}. Check the node config."
                 elif name in self.nodes:
                     why = f"Node {self.nodes[name]} already has that name."
-                elif not (why := federation.admit(name, answer)):
+                else:
+                    why = federation.admit(name, answer)
+                if why:
+                    self.rejected[node] = name
+                    _warn(f"Node {node} was not admitted as site {name[:100]!r}. {why}")
+                else:
                     self.nodes[name] = node
-                    continue
-                self.rejected[node] = name
-                _warn(f"Node {node} was not admitted as site {name[:100]!r}. {why}")
+
+            # Keep waiting only if enough sites can still connect.
             if len(self._present()) >= needed:
                 return True
             possible = ({*federation.names} - {*self.rejected.values()} | {*self.nodes}) - federation.out_of_budget
@@ -249,19 +273,26 @@ class _Server:
         """Return the name and answer of each node that replies in time."""
         if not requests:
             return {}
-        timeout_s, answers = self.settings.timeout_s, {}
-        content = partial(
-            _content, offer=messages.encode(self.federation.offer)
-        )  # the ClientApp keeps nothing in memory
+        timeout_s = self.settings.timeout_s
+        offer = messages.encode(self.federation.offer)  # sent each time, because the ClientApp keeps nothing in memory
         sent = [
-            Message(content(request=messages.encode(request)), node, "train", ttl=timeout_s)
+            Message(
+                _content(offer=offer, request=messages.encode(request)),
+                node,
+                "train",
+                ttl=timeout_s,
+            )
             for node, request in requests.items()
         ]
+
+        # Collect the valid answers, and warn about every other node.
+        answers = {}
         problems = dict.fromkeys(requests, f"it did not reply within {timeout_s:g} s")
         for reply in self.grid.send_and_receive(sent, timeout=timeout_s):
             node = reply.metadata.src_node_id
             try:
-                answers[node] = _field(reply, "name", str), messages.decode_answer(_field(reply, "answer", bytes))
+                name = _field(reply, "name", str)
+                answers[node] = name, messages.decode_answer(_field(reply, "answer", bytes))
             except (ValueError, msgspec.MsgspecError, RecursionError) as error:
                 problems[node] = str(error)
         names = {node: f"site {name}" for name, node in self.nodes.items()}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
-from weft.patterns.parameter_server.sharding import LINE, Piece, Size, cut, nbytes, whole
+from weft.patterns.parameter_server.sharding import LINE, Piece, Size, cut, whole
 
 SIZES = st.lists(st.builds(Size, st.integers(0, 5000), st.sampled_from([2, 4, 8])), min_size=1, max_size=12)
 
@@ -62,3 +62,7 @@ def test_whole_tensors_lie_on_one_server_within_grahams_bound(sizes: list[Size],
 
 def test_a_large_tensor_lies_on_all() -> None:
     assert cut({"a": Size(1024, 4)}, 2) == [[Piece("a", 0, 512)], [Piece("a", 512, 1024)]]
+
+
+def nbytes(pieces: list[Piece], sizes: dict[str, Size]) -> int:
+    return sum(piece.size * sizes[piece.name].itemsize for piece in pieces)

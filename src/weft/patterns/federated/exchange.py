@@ -40,7 +40,7 @@ class ClientMean(GradientAllReduce):
         if len(replica.server.sum.per_client):
             if self.link.world > 1:
                 self.link.all_reduce([replica.server.sum.per_client])  # each row is nonzero on at most one worker
-            replica.server.combine_robustly(update.tensors(), replica.liars)
+            replica.server.combine_robustly(update.tensors(), replica.attackers)
         return update
 
     def _exchange(self, beside: list[Tensor]) -> None:

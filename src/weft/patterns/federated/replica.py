@@ -16,6 +16,8 @@ server optimizer.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -56,43 +58,90 @@ class FederatedReplica(Replica):
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
         super().__init__(ctx)
-        self.share, self.shares = ctx.rank, ctx.world  # for splitting the validation set
-        examples = clients_of(self.train, self.task, ctx.config, pattern.clients, ctx.facts.least_examples)
-        held_out = validation_indices(
-            self.train, self.test_batches.dataset, self.task, ctx.config, pattern.clients, examples
+        # The workers split the validation set.
+        self.share = ctx.rank
+        self.shares = ctx.world
+        facts = ctx.facts
+
+        # Assign the examples to clients, and schedule the clients' rounds.
+        examples = self._client_examples(self.train)
+        num_clients = len(examples)
+        validation = validation_indices(
+            self.train,
+            self.test_batches.dataset,
+            self.task,
+            ctx.config,
+            pattern.clients,
+            examples,
         )
-        self.selection = ClientSelection(ctx, pattern, [len(own) for own in examples], self.step)
-        staying = ctx.facts.federated.personal_params
-        download = make_compression(pattern.compress_values, self.params, staying, self.seed)
+        self.selection = ClientSelection(
+            ctx,
+            pattern,
+            num_examples=[len(indices) for indices in examples],
+            first_round=self.step,
+        )
+
+        # Set up what clients download, keep between rounds, and upload.
+        compression = partial(
+            make_compression,
+            params=self.params,
+            staying=facts.federated.personal_params,
+            seed=self.seed,
+        )
+        download = compression(pattern.compress_values)
         global_model = GlobalModel(self.params, self.running, self.optimizer, download)
         self.corrections = make_corrections(pattern, self.params, ctx.link)
-        self.personal = PersonalModels(self, pattern, global_model) if pattern.personal.has_personal_params else None
-        parts = self.personal if pattern.personal.parts else None
+        self.personal = None
+        if pattern.personal.has_personal_params:
+            self.personal = PersonalModels(self, pattern, global_model)
+        personal_layers = self.personal if pattern.personal.parts else None
         self.upload = Upload(
             pattern.privacy,
-            make_compression(pattern.compress, self.params, staying, self.seed, ctx.total_steps),
-            parts.keep_parts if parts is not None else None,
+            compression(pattern.compress, rounds=ctx.total_steps),
+            keep_personal=personal_layers.keep_parts if personal_layers else None,
         )
+
+        # Create the clients, which all train on this worker's model.
         self.budget = RunBudget(ctx, pattern) if pattern.privacy else None
         self.training = self._make_training(global_model)
-        self.clients = [Client(number, own, self.training, self.upload) for number, own in enumerate(examples)]
-        self.evaluation = ClientEvaluation(self, pattern, held_out, self.clients, self.personal)
-        self.liars = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, len(examples))
-        rows = pattern.drawn(len(examples)) if pattern.combine.robust or self.liars else 0
-        self.server = FederatedServer(pattern, global_model, rows, self.corrections)
+        self.clients = [Client(number, indices, self.training, self.upload) for number, indices in enumerate(examples)]
+        self.evaluation = ClientEvaluation(self, pattern, validation, self.clients, self.personal)
+        self.attackers = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, num_clients)
+
+        # Create the server. Robust aggregation and attacks need the individual updates as well as their sum.
+        num_kept = 0
+        if pattern.combine.robust or self.attackers:
+            num_kept = pattern.drawn(num_clients)
+        self.server = FederatedServer(pattern, global_model, num_kept, self.corrections)
         self.optimizer = self.server.optimizer  # self.training keeps the task's optimizer
-        sequential = SequentialClients(self.clients, self.selection, parts, self.corrections)
-        self.secure: SecureSimulation | None = None
+
+        # Choose how the clients of a round are run.
+        sequential = SequentialClients(self.clients, self.selection, personal_layers, self.corrections)
+        self.secure = None
         if pattern.secure:
-            updates = SecureUpdates(pattern, global_model, len(examples), ctx.facts.federated.weight_per_example)
+            updates = SecureUpdates(
+                pattern,
+                global_model,
+                num_clients,
+                unit=facts.federated.weight_per_example,
+            )
             self.secure = SecureSimulation(updates, ctx.link, sequential)
         self.is_abandoned = False  # the current round of secure aggregation failed
         self._check_budget(self.step)
         self.replies = sequential.replies
-        if not pattern.why_sequential(ctx.facts, ctx.total_steps):
+        if not pattern.why_sequential(facts, ctx.total_steps):
             from weft.patterns.federated.client.vectorized import VectorizedClients  # the import takes a second
 
-            self.replies = VectorizedClients(self.clients, self.selection, parts, self.corrections).replies
+            self.replies = VectorizedClients(self.clients, self.selection, personal_layers, self.corrections).replies
+
+    def _client_examples(self, train: Any) -> Sequence[Indices]:
+        return clients_of(
+            train,
+            self.task,
+            self.ctx.config,
+            self.pattern.clients,
+            self.ctx.facts.least_examples,
+        )
 
     def _make_training(self, global_model: GlobalModel) -> LocalTraining:
         # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
@@ -108,44 +157,58 @@ class FederatedReplica(Replica):
             least_examples=self.ctx.facts.least_examples,
             check_writes=self.check_task_writes,
         )
-        if (budget := self.budget) is None or self.pattern.privacy.level != "example":
+        budget = self.budget
+        if budget is None or self.pattern.privacy.level != "example":
             return training
-        method = self.ctx.facts.federated.per_example_method
-        return with_dp_sgd(training, self.pattern.privacy.clip, method, lambda c: mechanism_of(budget.plan_of(c)))
+        return with_dp_sgd(
+            training,
+            clip=self.pattern.privacy.clip,
+            method=self.ctx.facts.federated.per_example_method,
+            mechanism_of=lambda client: mechanism_of(budget.plan_of(client)),
+        )
 
     def _load(self, indices: Indices) -> Any:
         """Load the batch with these indices, and count the time as data loading."""
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         batch = self.feed.batch(indices)
-        self.report.data_s += time.perf_counter() - begun
+        self.report.data_s += time.perf_counter() - started_at
         return batch
 
     def _training_set(self, train: Any) -> Any:
         config = self.ctx.config
         if config.attack != LABEL_FLIP:
             return train
-        examples = clients_of(train, self.task, config, self.pattern.clients, self.ctx.facts.least_examples)
-        return ByzantineWorkers(config.attack, config.attackers, len(examples)).clients_training_set(train, examples)
+        examples = self._client_examples(train)
+        attackers = ByzantineWorkers(config.attack, config.attackers, len(examples))
+        return attackers.clients_training_set(train, examples)
 
     @torch.no_grad()
     def gradients(self) -> Update:
         """Train this worker's clients for one round, and return the negated sum of their updates as a gradient."""
-        begun, selection = time.perf_counter(), self.selection
+        started_at = time.perf_counter()
+        selection = self.selection
+
+        # Sample the clients, and charge the privacy budget before they train.
         selected = selection.start_round(self.step, options_of(self.training.optimizer))
         clients = [client for client in selected.clients if client in selection.simulated_here]
         if self.budget is not None:
             self.budget.charge(selection.steps)
 
+        # Train the clients, and sum their updates.
         self.server.start_round(self.step, selected, self._weights(selected))
         if self.secure is not None:
             self._sum_securely(self.secure, selected)
         else:
             for reply in self.replies(clients):
                 self.server.receive(reply)
+
+        # Add the noise for client-level privacy.
         if self.budget is not None and self.pattern.privacy.level == "client":
             self.server.sum.weight = 0.0
             if self.ctx.rank == 0:  # the exchange adds up the workers' sums, so only one may contain noise
                 self.server.add_noise(mechanism_of(self.budget.plan_of(0)), len(self.clients))
+
+        # Ditto also trains a personal model on each client.
         if self.personal is not None and self.pattern.personal.rule == "ditto":
             for client in clients:
                 self.personal.train_personal_model(self.clients[client], selection.request(client))
@@ -153,12 +216,12 @@ class FederatedReplica(Replica):
 
         self._warn_of_dropped_updates()
         self._check_budget(self.step + 1)
-        return self._reported(begun)
+        return self._finish_round(started_at)
 
     def _weights(self, selected: Round) -> ClientWeights:
         if self.selection.is_secret:
             equal = dict.fromkeys(selected.clients, 1 / len(self.clients))
-            return ClientWeights(equal, equal)
+            return ClientWeights(loss=equal, update=equal)
         if self.secure is not None:  # clients weight their own updates, before anyone knows who will drop out
             selected = Round(sorted([*selected.clients, *selected.missing]))
         examples = [self.selection.num_examples[client] for client in selected.clients]
@@ -185,25 +248,35 @@ class FederatedReplica(Replica):
                 self.why_ended = self.budget.why_exhausted(self.selection.next_steps())
 
     def _warn_of_dropped_updates(self) -> None:
-        if not self.pattern.privacy and (dropped := sorted(self.upload.non_finite)):
+        dropped = sorted(self.upload.non_finite)
+        if dropped and not self.pattern.privacy:
             what = "update of client" if len(dropped) == 1 else "updates of clients"
             text = f"Round {self.step + 1}: dropped the non-finite {what} {', '.join(map(str, dropped))}."
             self.ctx.emit("warning", text=text)
         self.upload.non_finite.clear()
 
-    def _reported(self, begun: float) -> Update:
+    def _finish_round(self, started_at: float) -> Update:
         """Record the round's statistics, and return the sum of updates as a gradient."""
-        total, report = self.server.sum, self.report
+        total = self.server.sum
+        report = self.report
         if self.is_abandoned:
             total.weight = 1.0  # the exchange needs a positive weight, but the server will not step
-        self.total_examples, self.drawn = 1.0, total.weight
-        report.losses, report.weights = [total.loss], [total.weight]
+        self.total_examples = 1.0
+        self.drawn = total.weight
+        report.losses = [total.loss]
+        report.weights = [total.weight]
         report.examples = self.selection.examples_drawn()
-        report.compute_s = time.perf_counter() - begun - report.data_s
+        report.compute_s = time.perf_counter() - started_at - report.data_s
         if self.selection.is_secret:  # the time spent loading would reveal which clients were sampled
-            report.compute_s, report.data_s = report.compute_s + report.data_s, 0.0
+            report.compute_s += report.data_s
+            report.data_s = 0.0
         gradients = zip(self.params, total.sums, strict=True)
-        return Update({name: Dense(t) for name, t in gradients}, total.weight, self.step, self.ctx.rank)
+        return Update(
+            {name: Dense(t) for name, t in gradients},
+            total.weight,
+            self.step,
+            self.ctx.rank,
+        )
 
     def step_optimizer(self) -> None:
         if not self.is_abandoned:

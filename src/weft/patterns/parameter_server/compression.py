@@ -19,7 +19,8 @@ from weft.codecs.base import Codec, Keys
 from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
-from weft.patterns.parameter_server.tensor_layout import ShardLayout
+from weft.patterns.context import Context
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, tensor_view
 
 ALIGNED = 8  # the byte alignment of each span
 
@@ -36,12 +37,22 @@ class CodecSpan(NamedTuple):
     codec: Codec | None
     wire: torch.dtype  # the dtype of the codec's output
 
+    @property
+    def nbytes(self) -> int:
+        """The encoded size at the codec's current stage of warm-up."""
+        size = self.dtype.itemsize
+        return self.numel * size if self.codec is None else self.codec.nbytes(self.numel, size)
+
+    @property
+    def padded_bytes(self) -> int:
+        return math.ceil(self.nbytes / ALIGNED) * ALIGNED
+
 
 class ShardCompressor:
     def __init__(
         self, flat: ShardLayout, shapes: Mapping[str, Sequence[int]], spec: Spec, total_steps: int, seed: int
     ) -> None:
-        self.flat, self.spec, self.seed = flat, spec, seed
+        self.seed = seed
         self.warmup = spec.warmup(total_steps)
         self.runs: list[CodecSpan] = []
         names = [piece.name for piece in flat.pieces]
@@ -54,14 +65,11 @@ class ShardCompressor:
                 if is_encoded:
                     codec = build_codec(spec, [(names[k], torch.Size([n])) for k, n in held])
                     preload_kernels(spec, zeros := torch.zeros(numel, dtype=dtype))
-                    wire = codec.encode(zeros, self.keys(0, 0)).dtype
+                    wire = codec.encode(zeros, Keys(seed, 0, 0)).dtype
                 self.runs.append(CodecSpan(begin, numel, dtype, codec, wire))
                 begin += numel * dtype.itemsize
         self.residuals: dict[int, Tensor] = {}  # error-feedback residuals, by span
         self.before: dict[int, Tensor] = {}  # the residuals before the last call to ``pack``
-
-    def keys(self, batch: int, share: int) -> Keys:
-        return Keys(self.seed, batch, share)
 
     def at(self, batch: int) -> int:
         """Return the compressed size of the shard at global batch ``batch``, in bytes.
@@ -73,31 +81,27 @@ class ShardCompressor:
         for run in self.runs:
             if run.codec is not None:
                 run.codec.warm_up(done)
-            total += self._nbytes(run)
+            total += run.padded_bytes
         return total
-
-    def _nbytes(self, run: CodecSpan) -> int:
-        size = run.dtype.itemsize
-        nbytes = run.numel * size if run.codec is None else run.codec.nbytes(run.numel, size)
-        return math.ceil(nbytes / ALIGNED) * ALIGNED
 
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
         """Compress a shard's flat buffer into a new array, without changing ``memory``."""
-        packed, at, whole = np.zeros(self.at(batch), np.uint8), 0, torch.from_numpy(memory)
+        keys = Keys(self.seed, batch, share)
+        packed, at = np.zeros(self.at(batch), np.uint8), 0
         for k, run in enumerate(self.runs):
-            values = whole[run.begin : run.begin + run.numel * run.dtype.itemsize].view(run.dtype)
-            payload = values if run.codec is None else self._encode(k, run.codec, values, batch, share, feedback)
+            values = tensor_view(memory, run.begin, run.numel, run.dtype)
+            payload = values if run.codec is None else self._encode(k, run.codec, values, keys, feedback)
             data = payload.view(torch.uint8).numpy()
             packed[at : at + len(data)] = data
-            at += self._nbytes(run)
+            at += run.padded_bytes
         return packed
 
-    def _encode(self, k: int, codec: Codec, values: Tensor, batch: int, share: int, feedback: bool) -> Tensor:
+    def _encode(self, k: int, codec: Codec, values: Tensor, keys: Keys, feedback: bool) -> Tensor:
         if not (feedback and codec.biased):
-            return codec.encode(values, self.keys(batch, share))
+            return codec.encode(values, keys)
         residual = self.residuals.setdefault(k, torch.zeros_like(values))
         self.before[k] = residual.clone()
-        return codec.encode_with_feedback(values, residual, self.keys(batch, share))
+        return codec.encode_with_feedback(values, residual, keys)
 
     def take_back(self) -> None:
         """Roll the residuals back to their values before the last call to ``pack``."""
@@ -106,23 +110,21 @@ class ShardCompressor:
 
     def unpack(self, packed: Bytes, memory: Bytes, batch: int, share: int) -> None:
         """Decompress ``packed`` into the shard's flat buffer ``memory``."""
-        given, whole, at = torch.from_numpy(packed), torch.from_numpy(memory), 0
+        given, at = torch.from_numpy(packed), 0
         assert len(packed) == self.at(batch)
         for run in self.runs:
-            target = whole[run.begin : run.begin + run.numel * run.dtype.itemsize].view(run.dtype)
-            size = run.dtype.itemsize
+            target = tensor_view(memory, run.begin, run.numel, run.dtype)
+            payload = given[at : at + run.nbytes].view(run.wire)
             if run.codec is None:
-                target.copy_(given[at : at + run.numel * size].view(run.dtype))
+                target.copy_(payload)
             else:
-                payload = given[at : at + run.codec.nbytes(run.numel, size)].view(run.wire)
-                run.codec.decode(payload, target, self.keys(batch, share))
-            at += self._nbytes(run)
+                run.codec.decode(payload, target, Keys(self.seed, batch, share))
+            at += run.padded_bytes
 
 
-def shard_compressors(
-    compress: str, all_flats: Sequence[ShardLayout], shapes: Mapping[str, Sequence[int]], total_steps: int, seed: int
-) -> list[ShardCompressor]:
+def shard_compressors(ctx: Context, compress: str, all_flats: Sequence[ShardLayout]) -> list[ShardCompressor]:
     """Return one compressor per shard, or an empty list if compression is disabled."""
     if compress == NONE:
         return []
-    return [ShardCompressor(flat, shapes, parse(compress), total_steps, seed) for flat in all_flats]
+    shapes = {p.name: p.shape for p in ctx.facts.params}
+    return [ShardCompressor(flat, shapes, parse(compress), ctx.total_steps, ctx.config.seed) for flat in all_flats]

@@ -60,7 +60,7 @@ class EmbeddingLookup:
                 values = self.connection.look(server, k, own - start, self.version)
                 table[own] = values.view(-1, *table.shape[1:]).to(table.device)
 
-    def rows(self, update: Update) -> list[list[SparseRows]]:
+    def sparse_gradients(self, update: Update) -> list[list[SparseRows]]:
         """Split the sparse gradients by server and table."""
         result: list[list[SparseRows]] = [[] for _ in self.connection.flats]
         entries = {name: cast(Rows, update.entries[name]) for name in self.places}

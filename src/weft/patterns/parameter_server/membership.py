@@ -43,12 +43,11 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     def is_valid_for(self, servers: Collection[int], shards: int) -> bool:
         """Return True if the view is well formed, has ``shards`` shards and names only the given ``servers``."""
-        members = {self.lead, *(member for chain in self.chains for member in chain)}
         alike = len(self.chains) == len(self.since) == shards
         return (
             alike
             and self.epoch >= 0
-            and members <= set(servers)
+            and self.servers <= set(servers)
             and all(
                 chain and len(chain) == len(since) == len(set(chain))
                 for chain, since in zip(self.chains, self.since, strict=True)

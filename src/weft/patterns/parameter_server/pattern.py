@@ -197,7 +197,7 @@ class ParameterServer(ParameterServerOptions):
             return 0
         sizes, sparse = self.sizes(facts), {p.name for p in facts.params if p.sparse}
         held = (piece for pieces in self.pieces(facts) for piece in pieces if piece.name not in sparse)
-        return sum(sizes[p.name].nbytes for p in held if p.stop - p.start == sizes[p.name].numel)
+        return sum(sizes[p.name].nbytes for p in held if p.size == sizes[p.name].numel)
 
     def cuts(self, facts: Facts) -> bool:
         """Return True if a parameter may be split across servers."""

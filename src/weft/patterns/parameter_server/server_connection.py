@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
-from weft.comm.collectives import byte_view
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes, SendBufferPool
@@ -20,7 +19,7 @@ from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.shard import Pushed, check_finite
-from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows, bytes_of, pack_rows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)
 POLL_INTERVAL_S = 0.25  # the interval at which a waiting worker checks for lost servers and stop requests
@@ -39,12 +38,8 @@ class ServerConnection:
         self.replicated = pattern.replicas > 1
         self.votes = not ctx.elastic.is_joiner
         self.is_leaving = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
-        for server in self.servers:
-            self.endpoint.patience[server] = self.detect_s
-        shapes = {p.name: p.shape for p in ctx.facts.params}
-        total, seed = ctx.total_steps, ctx.config.seed
-        self.pushes = shard_compressors(pattern.compress, own, shapes, total, seed)
-        self.reads = shard_compressors(pattern.compress_values, own, shapes, total, seed)
+        self.pushes = shard_compressors(ctx, pattern.compress, own)
+        self.reads = shard_compressors(ctx, pattern.compress_values, own)
         self.rank = ctx.rank
         self.buffers = [SendBufferPool(self.endpoint, flat.nbytes) for flat in own]
         self.grads: list[Bytes] = []
@@ -56,7 +51,7 @@ class ServerConnection:
         self.forget()
 
     def forget(self) -> None:
-        """Discard all pulled parameters and their receive buffers.
+        """Discard all pulled parameters and their receive buffers, and reset the heartbeat timeouts.
 
         The buffers cannot be reused after a failover, because a replaced server may still write to them.
         """
@@ -64,6 +59,8 @@ class ServerConnection:
         self.lent: set[int] = set()  # the shards whose values are in shared memory
         self._taken: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
         self.invalidate()
+        for server in self.servers:
+            self.endpoint.patience[server] = self.detect_s
 
     def invalidate(self) -> None:
         """Mark the local values of all shards as outdated, so that they are pulled again."""
@@ -167,8 +164,6 @@ class ServerConnection:
             self.endpoint.patience[peer] = self.endpoint.deadline_s if message.busy else self.detect_s
         elif self.voter.adopts(message.view):
             self.forget()
-            for server in self.servers:
-                self.endpoint.patience[server] = self.detect_s
             if not self.votes:
                 self.endpoint.reach(self.view.servers, self.endpoint.deadline_s)
             raise ViewChanged
@@ -221,7 +216,7 @@ class ServerConnection:
             return False
         table = self.flats[rows.shard].tables[rows.table]
         count, rest = divmod(head.payload_bytes, table.row_bytes)
-        return not rest and count <= table.piece.stop - table.piece.start
+        return not rest and count <= table.piece.size
 
     def _values_bytes(self, shard: int) -> int:
         return self.reads[shard].at(0) if self.reads else self.flats[shard].nbytes
@@ -247,7 +242,7 @@ class ServerConnection:
 
     # -- requests
 
-    def join(self, model: list[tuple[str, list[int], str]], nbytes: int) -> np.ndarray[Any, Any]:
+    def join(self, model: list[tuple[str, list[int], str]], nbytes: int) -> Bytes:
         """Join the run, and return the raw bytes of the model's frozen parameters and constant buffers.
 
         ``model`` describes this worker's tensors for the coordinator to verify, and ``nbytes`` is the expected size of
@@ -265,18 +260,12 @@ class ServerConnection:
             self.is_welcome = True
             return self.welcome
 
-    def ask(self, done: m.Done | None, part: Part | None, asked: bool) -> m.Train | m.Evaluate | m.Finish:
-        """Report the finished work to the coordinator, and wait for the next order.
-
-        Args:
-            done: The report for a finished local batch, if any.
-            part: The result of a finished evaluation part, if any.
-            asked: Whether the last push already requested more work, so that no request needs to be sent.
-        """
-        if part is None and not asked:
-            self.send(self.view.lead, m.Ask(self.epoch, done))
-        elif part is not None:
-            self.send(self.view.lead, m.Ask(self.epoch, None, part.part, part.number), [part.sums])
+    def ask(self, result: m.Done | Part | None) -> m.Train | m.Evaluate | m.Finish:
+        """Report the ``result`` of the previous order to the coordinator, and wait for the next order."""
+        if isinstance(result, Part):
+            self.send(self.view.lead, m.Ask(self.epoch, None, result.part, result.number), [result.sums])
+        elif result is None or len(self.flats) > 1:  # a single server takes the push as the request
+            self.send(self.view.lead, m.Ask(self.epoch, result))
         if self.is_leaving():  # the finished work is reported, and other workers take over the rest
             raise RunEnded
         return cast(m.Train | m.Evaluate | m.Finish, self.expect((m.Train, m.Evaluate, m.Finish)))
@@ -316,35 +305,27 @@ class ServerConnection:
         own = self.flats[shard].tables[table]
         self.looked_bytes = len(places) * own.row_bytes
         look = m.Look(self.epoch, shard, version, table, len(places))
-        self.send(self.view.chains[shard][0], look, [places.numpy().view(np.uint8).data])
+        self.send(self.view.chains[shard][0], look, [bytes_of(places)])
         self.expect(m.Rows)
         return torch.from_numpy(self.rows).view(own.dtype).view(len(places), own.width)
 
-    def push(
-        self,
-        batch: int,
-        share: int,
-        weight: float,
-        absent: Sequence[list[int]],
-        rows: Sequence[Sequence[SparseRows]],
-        done: m.Done,
-    ) -> bool:
+    def push(self, done: m.Done, absent: Sequence[list[int]], rows: Sequence[Sequence[SparseRows]]) -> None:
         """Send the dense gradients in ``self.grads`` and the sparse gradients in ``rows`` to the servers.
 
-        Return True if the push also served as the request for more work, which is the case with a single server.
+        With a single server, the push also serves as the request for more work.
         """
         alone = len(self.flats) == 1
         for shard, memory in enumerate(self.grads):
-            counts = [len(each.places) for each in rows[shard]]
+            counts, sparse = pack_rows(rows[shard])
             told = done if alone else None
-            push = m.Push(self.epoch, shard, batch, share, self.has[shard], weight, absent[shard], counts, told)
-            payload = [each.places for each in rows[shard]] + [each.values for each in rows[shard]]
-            numbers = [byte_view(t.contiguous()).numpy().data for t in payload]
+            push = m.Push(
+                self.epoch, shard, done.batch, done.share, self.has[shard], done.weight, absent[shard], counts, told
+            )
             sent = memory
             if self.pushes:
-                check_finite(self.flats[shard], Pushed(memory, 0, weight, self.rank), batch)
-                sent = self.pushes[shard].pack(memory, batch, share, feedback=True)
-            sending = self.send(self.view.chains[shard][0], push, [sent.data, *numbers])
+                check_finite(self.flats[shard], Pushed(memory, 0, done.weight, self.rank), done.batch)
+                sent = self.pushes[shard].pack(memory, done.batch, done.share, feedback=True)
+            sending = self.send(self.view.chains[shard][0], push, [sent.data, *sparse])
             if sending is not None and sent is memory:
                 self.buffers[shard].sent(memory, sending)
             self.buffers[shard].leave(memory)
@@ -354,7 +335,6 @@ class ServerConnection:
         if not alone:
             for _ in self.flats:
                 self.expect(m.Ack)
-        return alone
 
 
 class Part(NamedTuple):

@@ -32,6 +32,7 @@ CATCH_UP_BATCHES = 8  # batches that a restarted server skips at a time, so that
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
+    """Run a server until the run ends. This is the entry point of the server role."""
     try:
         process = ServerProcess(ctx)
     except RuntimeError as error:
@@ -61,7 +62,9 @@ class ServerProcess:
                 self.handlers |= self.replication.handlers
 
     def run(self) -> Iterator[SafePoint]:
-        server, coordinator = self.server, self.coordinator
+        """Lead while this server is the coordinator and follow otherwise, until the run ends."""
+        server = self.server
+        coordinator = self.coordinator
         if coordinator is None:
             server.built.release()  # only the coordinator reassembles the full model
         if self.replication is not None and self.replication.is_blank:
@@ -97,11 +100,16 @@ class ServerProcess:
 
     def turn(self) -> None:
         """Wait briefly for the next event and serve it, then run the periodic checks."""
-        coordinator, replication = self.coordinator, self.replication
-        waits_s = [TICK_S if replication is None or replication.succession.is_settled else UNSETTLED_TICK_S]
+        coordinator = self.coordinator
+        replication = self.replication
+        waits_s = [TICK_S]
+        if replication is not None and not replication.succession.is_settled:
+            waits_s = [UNSETTLED_TICK_S]
         if coordinator is not None:
             waits_s += coordinator.presence.waits(time.monotonic())
         self.receive(min(waits_s))
+
+        # Timeouts can expire without any event.
         if coordinator is not None:
             coordinator.assign_work()  # a worker may have recovered, or waited long enough
             coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
@@ -130,6 +138,7 @@ class ServerProcess:
             self.take(self.server.rank, self.server.outbox.to_self.popleft(), ())
 
     def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
+        """Pass a message to its handler, unless it belongs to another epoch."""
         if self.replication is not None and self.replication.defer_if_early(peer, message, payload):
             return
         if isinstance(message, GRADIENTS):
@@ -151,23 +160,27 @@ class ServerProcess:
             CommError: If the message is invalid. The endpoint then closes the connection to the sender.
         """
         message = m.decode(head.meta)
-        if why := self.refusal(message, head):
+        why = self.refusal(message, head)
+        if why:
             raise CommError(f"{why} (message type {type(message).__name__})", (head.sender,))
         if isinstance(message, GRADIENTS):
             return self.server.gradients.place(message, head)
-        return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
+        if not head.payload_bytes:
+            return []
+        return [np.empty(head.payload_bytes, np.uint8).data]
 
     def refusal(self, message: m.Any, head: Head) -> str:
         """Return the reason to reject a message, or "" if it is valid."""
         if type(message) not in self.handlers:
             return f"process {head.sender} sent a message that this server does not handle"
-        if why := self.server.validator.problem(message, head.sender, head.payload_bytes):
+        why = self.server.validator.problem(message, head.sender, head.payload_bytes)
+        if why:
             return why
         if not self.is_current(message):
             return ""  # it will be ignored
-        if self.coordinator is not None and (why := self.coordinator.refusal(message, head.sender)):
-            return why
-        return self.server.refusal(message, head.sender)
+        if self.coordinator is not None:
+            why = self.coordinator.refusal(message, head.sender)
+        return why or self.server.refusal(message, head.sender)
 
     def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
         """Store a worker's gradients and acknowledge them.
@@ -179,15 +192,22 @@ class ServerProcess:
         if self.coordinator is not None and push.done is not None:
             self.handlers[m.Ask](peer, m.Ask(push.epoch, push.done), ())
         else:
-            self.server.outbox.send(peer, m.Ack(self.server.epoch, push.shard, push.batch, push.share))
+            ack = m.Ack(
+                epoch=self.server.epoch,
+                shard=push.shard,
+                batch=push.batch,
+                share=push.share,
+            )
+            self.server.outbox.send(peer, ack)
 
     # -- membership
 
     @property
     def receives_workers(self) -> bool:
         """Whether this server is the coordinator, or will be once a majority has adopted its view."""
-        is_elected = self.replication is not None and bool(self.replication.adopted)
-        return is_elected or (self.coordinator is not None and self.coordinator.leads)
+        if self.replication is not None and self.replication.adopted:
+            return True
+        return self.coordinator is not None and self.coordinator.leads
 
     def on_join(self, peer: int, join: m.Join, _: Any) -> None:
         if self.coordinator is not None and self.receives_workers:

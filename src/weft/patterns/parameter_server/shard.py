@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -62,7 +62,7 @@ class Pushed:
     version: int
     weight: float
     worker: int
-    absent: frozenset[int] = field(default_factory=frozenset)
+    absent: frozenset[int] = frozenset()
     rows: Sequence[SparseRows] = ()  # by table
 
 
@@ -155,7 +155,7 @@ class ShardCopy:
         for piece, values in zip(self.flat.pieces, self.values, strict=True):
             whole = built.params[piece.name]
             values.copy_(whole.reshape(-1)[piece.start : piece.stop])
-            is_whole = piece.stop - piece.start == whole.numel()
+            is_whole = piece.size == whole.numel()
             self.stepped[piece.name] = self.given[piece.name]
             self.given[piece.name].data = values.view(whole.shape) if is_whole else values
         self.tables = []
@@ -176,7 +176,7 @@ class ShardCopy:
         for piece, width in pieces_with_widths(self.flat):
             p, numel = self.stepped[piece.name], shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
-                own = cut(self.optimizer.state[p], piece.start * width, piece.stop * width, numel)
+                own = cut(self.optimizer.state[p], piece.start * width, piece.stop * width)
                 self.optimizer.state[p] = {k: v.view(p.shape) if is_per_element(k, v) else v for k, v in own.items()}
 
     # -- versions
@@ -466,10 +466,8 @@ def check_finite(flat: ShardLayout, pushed: Pushed, batch: int) -> None:
     )
 
 
-def cut(state: Mapping[str, Any], start: int, stop: int, numel: int) -> dict[str, Any]:
-    """Return the optimizer state for elements ``start`` to ``stop`` of a parameter with ``numel`` elements."""
-    if stop - start == numel:
-        return dict(state)
+def cut(state: Mapping[str, Any], start: int, stop: int) -> dict[str, Any]:
+    """Return the optimizer state for elements ``start`` to ``stop`` of a parameter."""
     # A server with replicas holds several pieces, which must not share a tensor such as Adam's step counter.
     return {k: v.reshape(-1)[start:stop].clone() if is_per_element(k, v) else deepcopy(v) for k, v in state.items()}
 

@@ -7,7 +7,7 @@ span several servers. For an optimizer that is not elementwise, whole tensors ar
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from weft.errors import ConfigError
@@ -32,6 +32,10 @@ class Piece(NamedTuple):
     name: str
     start: int
     stop: int
+
+    @property
+    def size(self) -> int:
+        return self.stop - self.start
 
 
 def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
@@ -74,7 +78,3 @@ def _checked(pieces: list[list[Piece]], what: str) -> list[list[Piece]]:
     if filled < len(pieces):
         raise ConfigError(f"servers={len(pieces)} is too many for {what}. Use servers={max(1, filled)} or fewer.")
     return pieces
-
-
-def nbytes(pieces: Sequence[Piece], sizes: Mapping[str, Size]) -> int:
-    return sum((piece.stop - piece.start) * sizes[piece.name].itemsize for piece in pieces)

@@ -56,8 +56,8 @@ class ShardLayout:
         tables: Sequence[Table] = (),
     ) -> None:
         self.pieces, self.running, self.tables = list(pieces), list(running), list(tables)
-        held: list[tuple[torch.dtype, int]] = [(dtypes[p.name], p.stop - p.start) for p in pieces]
-        held += [(dtype := dtype_of(b), b.nbytes // dtype.itemsize) for b in running]
+        held: list[tuple[torch.dtype, int]] = [(dtypes[p.name], p.size) for p in pieces]
+        held += [(dtype := getattr(torch, b.dtype), b.nbytes // dtype.itemsize) for b in running]
         # Put the widest dtypes first, so that every tensor is aligned.
         order = sorted(range(len(held)), key=lambda k: (-held[k][0].itemsize, str(held[k][0]), k))
         self.kinds: list[Kind] = []
@@ -85,9 +85,9 @@ class ShardLayout:
     def memory(self) -> Bytes:
         return np.zeros(self.nbytes, np.uint8)
 
-    def holds(self, lent: memoryview | None) -> bool:
+    def holds(self, lent: memoryview) -> bool:
         """Return True if the shared-memory buffer ``lent`` has exactly the size of this shard's flat buffer."""
-        return lent is not None and len(lent) == self.nbytes
+        return len(lent) == self.nbytes
 
 
 class Table(NamedTuple):
@@ -111,6 +111,12 @@ class SparseRows(NamedTuple):
 
 def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
     return sum(count * (INDEX_BYTES + table.row_bytes) for table, count in zip(tables, counts, strict=True))
+
+
+def pack_rows(tables: Sequence[SparseRows]) -> tuple[list[int], list[memoryview]]:
+    """Return the number of rows of each table, and the payload that ``rows_in`` parses."""
+    tensors = [rows.places for rows in tables] + [rows.values for rows in tables]
+    return [len(rows.places) for rows in tables], [bytes_of(tensor) for tensor in tensors]
 
 
 def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SparseRows]:
@@ -152,13 +158,9 @@ def bytes_of(tensor: Tensor) -> memoryview:
     return byte_view(tensor.contiguous()).numpy().data
 
 
-def dtype_of(fact: BufferFact) -> torch.dtype:
-    return cast(torch.dtype, getattr(torch, fact.dtype))
-
-
 def flats(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
     """Return the layout of each shard. The first shard also holds the running buffers."""
-    dtypes = {p.name: cast(torch.dtype, getattr(torch, p.dtype)) for p in facts.params}
+    dtypes = {p.name: getattr(torch, p.dtype) for p in facts.params}
     widths = {p.name: math.prod(p.shape[1:]) for p in facts.params if p.sparse}
     result = []
     for k, pieces in enumerate(pattern.pieces(facts)):

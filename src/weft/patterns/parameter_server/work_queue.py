@@ -33,7 +33,7 @@ class _Open:
     """
 
     free: set[int]
-    held: dict[int, set[int]] = field(default_factory=dict)
+    held: dict[int, int] = field(default_factory=dict)  # the worker of each local batch
     done: set[int] = field(default_factory=set)
     weight: float = 0.0  # the total weight of those that are done
 
@@ -62,10 +62,10 @@ class WorkQueue:
         self.shares, self.staleness, self.backups, self.start = shares, staleness, backups, start
         self.lowest = begin  # all earlier batches are closed
         self._closed = set(closed)  # closed batches above ``lowest``
-        self._next = max([begin, *(batch + 1 for batch in closed)])  # the first batch that has not started
-        self.limit = self._next  # the next pause; only earlier batches may start
+        self.begun = max([begin, *(batch + 1 for batch in closed)])  # the first batch that has not started
+        self.limit = self.begun  # the next pause; only earlier batches may start
         self.closed = begin + len(self._closed)  # the number of closed batches in the whole run
-        self._open = {b: self._all_free() for b in range(begin, self._next) if b not in self._closed}  # started batches
+        self._open = {b: self._all_free() for b in range(begin, self.begun) if b not in self._closed}  # started batches
 
     def _all_free(self) -> _Open:
         return _Open(set(range(self.shares)))
@@ -74,11 +74,6 @@ class WorkQueue:
     def bound(self) -> int | None:
         """The staleness bound that currently applies."""
         return 0 if self.lowest < self.start else self.staleness
-
-    @property
-    def begun(self) -> int:
-        """The number of batches that have been started."""
-        return self._next
 
     def is_open(self, batch: int) -> bool:
         return self.lowest <= batch < self.limit and batch not in self._closed
@@ -99,20 +94,20 @@ class WorkQueue:
                 share = worker if worker in free else min(free)
                 opened = self._begin(batch)
                 opened.free.remove(share)
-                opened.held[share] = {worker}
+                opened.held[share] = worker
                 return Share(batch, share)
         return None
 
     def _startable(self, ahead: bool) -> Iterator[int]:
         yield from sorted(self._open)
         bound = self.limit if self.bound is None else min(self.limit, self.lowest + self.bound + 1)
-        if self._next < bound and (ahead or not self._open):
-            yield self._next
+        if self.begun < bound and (ahead or not self._open):
+            yield self.begun
 
     def _begin(self, batch: int) -> _Open:
         if batch not in self._open:
             self._open[batch] = self._all_free()
-            self._next = batch + 1
+            self.begun = batch + 1
         return self._open[batch]
 
     def done(self, share: Share, weight: float = 1.0) -> list[int]:
@@ -142,20 +137,17 @@ class WorkQueue:
             self.lowest += 1
         return sorted(batch.done)
 
-    def lost(self, worker: int) -> list[Share]:
-        """Unassign and return the local batches of a lost worker."""
-        freed = []
-        for number, batch in sorted(self._open.items()):
-            for share, holders in list(batch.held.items()):
-                if worker in holders:
+    def lost(self, worker: int) -> None:
+        """Unassign the local batches of a lost worker."""
+        for batch in self._open.values():
+            for share, holder in list(batch.held.items()):
+                if holder == worker:
                     del batch.held[share]
                     batch.free.add(share)
-                    freed.append(Share(number, share))
-        return freed
 
     def pause(self, at: int) -> None:
         """Assign no work from global batch ``at`` onward. Batches that have already started may still finish."""
-        self.limit = max(at, self._next)
+        self.limit = max(at, self.begun)
 
 
 class Patience:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, cast
+from contextlib import suppress
+from typing import cast
 
-import numpy as np
 import torch
 
 from weft.errors import TaskError
@@ -21,7 +21,7 @@ from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.server_connection import Part, RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.shard import describe, untrained
-from weft.patterns.parameter_server.tensor_layout import copy_all, flats
+from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, flats, tensor_view
 from weft.patterns.parameter_server.worker_model import WorkerModel
 from weft.patterns.training.flat_buffers import movable
 from weft.patterns.training.loop import MEMORY_STEPS
@@ -38,13 +38,18 @@ class ParameterTransfer:
     """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection, borrows: bool) -> None:
-        self.replica, self.connection, self.borrows = replica, connection, borrows
+        self.replica = replica
+        self.connection = connection
+        self.borrows = borrows
         params = replica.params
-        whole = {p.name for flat in connection.flats for p in flat.pieces if p.stop - p.start == params[p.name].numel()}
+
+        # Only a parameter that is not split across servers can alias a receive buffer.
+        whole = {p.name for flat in connection.flats for p in flat.pieces if p.size == params[p.name].numel()}
         self.movable = {n: p for n, p in movable(params).items() if n in whole and p.is_cpu}
         self._strides = {n: p.stride() for n, p in self.movable.items()}
         self._nothing = {n: torch.zeros((), dtype=p.dtype).expand(p.shape) for n, p in self.movable.items()}
         self._versions: dict[str, int] = {}  # the version counters of the parameters that alias a receive buffer
+
         self.running = list(replica.running.values())
         self._read = [torch.zeros_like(buffer) for buffer in self.running]
 
@@ -52,12 +57,15 @@ class ParameterTransfer:
     def take(self, shards: Sequence[int]) -> None:
         """Load the received values of ``shards`` into the model."""
         for shard in shards:
-            flat, lent = self.connection.flats[shard], shard in self.connection.lent
-            stays = self.borrows or not lent
+            flat = self.connection.flats[shard]
+            stays = self.borrows or shard not in self.connection.lent
             if not stays:
                 self.connection.lent.discard(shard)  # released as soon as it is copied
+
+            # Point each parameter at the received values if possible, and copy them otherwise.
             pieces, running = flat.views(self.connection.read_of(shard))
-            targets, sources = [], []
+            targets = []
+            sources = []
             for piece, values in zip(flat.pieces, pieces, strict=True):
                 p = self.replica.params[piece.name]
                 if stays and piece.name in self.movable:
@@ -82,7 +90,8 @@ class ParameterTransfer:
         Raises:
             TaskError: If the task wrote to one of those parameters. Writes through ``p.data`` are not detected.
         """
-        borrowed = {piece.name for shard in self.connection.lent for piece in self.connection.flats[shard].pieces}
+        layouts = self.connection.flats
+        borrowed = {piece.name for shard in self.connection.lent for piece in layouts[shard].pieces}
         for name in borrowed & self.movable.keys():
             p = self.movable[name]
             if p._version != self._versions[name]:
@@ -102,7 +111,9 @@ class ParameterTransfer:
         missing = []
         for flat, memory in zip(self.connection.flats, self.connection.begin(), strict=True):
             pieces, running = flat.views(memory)
-            absent, sources, targets = [], [], []
+            absent = []
+            sources = []
+            targets = []
             for k, (piece, target) in enumerate(zip(flat.pieces, pieces, strict=True)):
                 entry = update.entries.get(piece.name)
                 if entry is None:
@@ -120,97 +131,126 @@ class ParameterTransfer:
 
 def work(ctx: Context) -> Iterator[SafePoint]:
     """Run a worker until the run ends. This is the entry point of the worker role."""
-    connection = ServerConnection(ctx, flats(cast(ParameterServer, ctx.pattern), ctx.facts))
-    replica = WorkerModel(ctx)
     pattern = cast(ParameterServer, ctx.pattern)
-    done: m.Done | None = None
-    part: Part | None = None
-    asked_too = False
+    connection = ServerConnection(ctx, flats(pattern, ctx.facts))
+    replica = WorkerModel(ctx)
     step = ctx.resume.step if ctx.resume else 0
-    try:
-        nbytes = sum(t.nbytes for t in untrained(replica.model, ctx.facts))
-        load_untrained(replica, connection.join(describe(replica.model), nbytes), ctx)
-        transfer, lookup = (
-            ParameterTransfer(replica, connection, pattern.borrows(ctx.facts)),
-            EmbeddingLookup(replica, connection),
-        )
+    with suppress(RunEnded):
+        join_run(replica, connection)
+        transfer = ParameterTransfer(replica, connection, pattern.borrows(ctx.facts))
+        lookup = EmbeddingLookup(replica, connection)
         dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
         changed = ChangedParameters(dense, type(replica.task).__name__)
-        memory, watched = replica.memory, 0
+        memory = replica.memory
+        measured_steps = 0
+        result: m.Done | Part | None = None  # of the previous order
+
         while not connection.over:
-            begun, sent, messages = time.perf_counter(), connection.bytes_sent, connection.messages
+            started_at = time.perf_counter()
+            bytes_before = connection.bytes_sent
+            messages_before = connection.messages
             try:
-                order = connection.ask(done, part, asked_too)
-                done, part, asked_too = None, None, False
-                asked = time.perf_counter()
+                # Report the previous result, and wait for the next order.
+                order = connection.ask(result)
+                assigned_at = time.perf_counter()
                 if isinstance(order, m.Finish):
                     return
+
+                # Pull the parameters that have changed.
                 if isinstance(order, m.Train):
-                    transfer.take(connection.pull(order.version, order.given))
+                    shards = connection.pull(order.version, order.given)
                 else:
-                    transfer.take(connection.pull(order.version, exact=pattern.predicts))
+                    shards = connection.pull(order.version, exact=pattern.predicts)
+                transfer.take(shards)
                 if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
                     connection.endpoint.look((), "a check for messages")
-                pulled = time.perf_counter()
+                pulled_at = time.perf_counter()
                 lookup.begin(order.version)
+
+                # An evaluation has no gradients. Its metrics are sent with the next request.
                 if isinstance(order, m.Evaluate):
                     with changed.during("evaluate", step):
-                        sums = replica.evaluate_part(order.part, order.parts).flat.numpy().view(np.uint8).data
-                    part = Part(order.number, order.part, sums)
+                        totals = replica.evaluate_part(order.part, order.parts)
+                    result = Part(order.number, order.part, bytes_of(totals.flat))
                     continue
+
+                # Compute the gradients of the local batch.
                 replica.report = report = StepReport()
                 if memory is not None:
                     memory.begin()
                 with changed.during("loss", order.batch + 1):
                     update = replica.local_gradients(order.batch, order.share)
-                (loss,), weight = report.losses, update.weight
+                (loss,) = report.losses
                 if not math.isfinite(loss):
                     raise TaskError(
                         f"The loss is {loss} on rank {ctx.rank} at step {order.batch + 1}, so no update was made. "
                         "Lower the learning rate, set -o clip_norm=1.0, or inspect the examples of that step."
                     )
-                computed = time.perf_counter()
-                absent, rows = transfer.give(update), lookup.rows(update)
+                computed_at = time.perf_counter()
+
+                # Push them to the servers.
+                absent = transfer.give(update)
+                sparse = lookup.sparse_gradients(update)
+                result = m.Done(
+                    batch=order.batch,
+                    share=order.share,
+                    version=min(connection.has),
+                    loss=loss,
+                    weight=update.weight,
+                    drawn=replica.global_batch_size,
+                    has=0 not in connection.lent,
+                )
                 del update  # it is as large as the model, so free it before the next step
                 transfer.release()
-                done = m.Done(
-                    order.batch,
-                    order.share,
-                    min(connection.has),
-                    loss,
-                    weight,
-                    replica.global_batch_size,
-                    0 not in connection.lent,
-                )
-                asked_too = connection.push(order.batch, order.share, weight, absent, rows, done)
+                connection.push(result, absent, sparse)
             except ViewChanged:
+                # A failover discards the work in progress, and the coordinator assigns it again.
                 for compressor in connection.pushes:
                     compressor.take_back()
-                done, part, asked_too = None, None, False
+                result = None
                 continue
             for compressor in connection.pushes:
                 compressor.before.clear()
+
+            # Report the step's memory, time and traffic.
             if memory is not None:
                 memory.end()
-                report.memory, watched = (memory.peak_bytes, memory.held_bytes), watched + 1
-                memory = memory if watched < MEMORY_STEPS else None
+                report.memory = (memory.peak_bytes, memory.held_bytes)
+                measured_steps += 1
+                if measured_steps >= MEMORY_STEPS:
+                    memory = None
+            report.wait_s = assigned_at - started_at
+            report.exchange_s = pulled_at - assigned_at + time.perf_counter() - computed_at
+            report.bytes_sent = connection.bytes_sent - bytes_before
+            report.messages = connection.messages - messages_before
+            # The coordinator reports these for all workers.
+            report.losses = []
+            report.weights = []
+            report.examples = 0
             step = max(step, order.batch + 1)
-            report.losses, report.weights, report.examples = [], [], 0  # the coordinator reports these for all workers
-            report.wait_s, report.exchange_s = asked - begun, pulled - asked + time.perf_counter() - computed
-            report.bytes_sent, report.messages = connection.bytes_sent - sent, connection.messages - messages
-            yield SafePoint(step, False, False, report, dict, False, dict, dict, is_follower=True)
-    except RunEnded:
-        return
+            yield SafePoint(
+                version=step,
+                stop=False,
+                ended=False,
+                report=report,
+                parts=dict,
+                joint=False,
+                meta=dict,
+                evaluate=dict,
+                is_follower=True,
+            )
 
 
-def load_untrained(replica: WorkerModel, data: np.ndarray[Any, Any], ctx: Context) -> None:
-    """Load the coordinator's frozen parameters and constant buffers from ``data``."""
-    at = 0
-    with torch.no_grad():
-        for tensor in untrained(replica.model, ctx.facts):
-            if not tensor.numel():  # an empty tensor cannot be viewed as another dtype
-                continue
-            part = torch.from_numpy(data[at : at + tensor.nbytes].copy()).view(tensor.dtype)
-            tensor.copy_(part.view(tensor.shape))
-            at += tensor.nbytes
+@torch.no_grad()
+def join_run(replica: WorkerModel, connection: ServerConnection) -> None:
+    """Join the run, and load the coordinator's frozen parameters and constant buffers."""
+    tensors = untrained(replica.model, replica.ctx.facts)
+    nbytes = sum(tensor.nbytes for tensor in tensors)
+    data = connection.join(describe(replica.model), nbytes)
+    offset = 0
+    for tensor in tensors:
+        if tensor.numel():
+            values = tensor_view(data, offset, tensor.numel(), tensor.dtype)
+            tensor.copy_(values.view(tensor.shape))
+            offset += tensor.nbytes
     replica.buffers.begin()

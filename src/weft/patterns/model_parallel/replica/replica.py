@@ -59,13 +59,17 @@ class SplitReplica(Replica):
         #: The allocator is therefore told to keep freed memory, but only after the first step has made the last
         #: long-lived allocations.
         self.keeps_freed_next = self.layout.sharded == self.layout.tensor == 1
-        release_large_blocks((1 if self.keeps_freed_next else 4) << 20)
+        threshold_mib = 1 if self.keeps_freed_next else 4
+        release_large_blocks(threshold_mib << 20)
+
+        # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error:
             on_error.callback(self.at_end.close)
             super().__init__(ctx, **settings)
             if self.link.world > 1:
                 self.at_end.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
+
         self.stepped_parts = OptimizerShards(self.optimizer, self.params, self.link.world)
         self.stepped = self.stepped_parts.params
         self.optimizer_state = lambda: self.full_state.of_optimizer(self.stepped_parts, self.params)
@@ -80,30 +84,54 @@ class SplitReplica(Replica):
     def _make_model(self) -> nn.Module:
         if self.link.world == 1:
             return super()._make_model()
-        ctx, position = self.ctx, self.mesh_position
+        ctx = self.ctx
+        position = self.mesh_position
+
+        # Defer the initialization if possible, so that no worker ever holds the full model.
         with nullcontext() if why_not_deferred(self.split) else DeferredInit() as deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
         self.first_names = first_names(model)
+
+        # Keep only this worker's stages and shards.
         mesh = self.at_end.enter_context(device_mesh(position))
-        partitioner = ModelPartitioner(position, mesh, deferred, self.first_names, ctx.resume is not None)
+        partitioner = ModelPartitioner(
+            position,
+            mesh,
+            deferred,
+            self.first_names,
+            resumes=ctx.resume is not None,
+        )
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
-        by_block = self.layout.sharded > 1 and not ctx.facts.sharding.is_small
-        blocks = find_blocks(self.task, model) if by_block else {}
+        blocks = {}
+        if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
+            blocks = find_blocks(self.task, model)
         with keeping_attributes(model):
-            partitioner.partition(model, blocks, tensor, self.split.reshard_after_forward, self.gather_log)
+            partitioner.partition(
+                model,
+                blocks,
+                tensor,
+                reshard=self.split.reshard_after_forward,
+                log=self.gather_log,
+            )
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
         return model
 
     def _make_pipeline(self, model: nn.Module, chosen: ChosenPipeline) -> None:
-        ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.pipeline_rank
+        ctx = self.ctx
+        facts = ctx.facts.pipeline
         assert facts is not None
         self.pieces = facts.microbatches
         self.shared_by_stages = [p for n, p in model.named_parameters() if len(self.mesh_position.holders(n)) > 1]
         self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
-        row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
-        running = {b.name for b in ctx.facts.running}
-        self.pipeline = PipelineExecutor(ctx, model, chosen, place, row, running)
+        self.pipeline = PipelineExecutor(
+            ctx,
+            model,
+            chosen,
+            place=self.mesh_position.pipeline_rank,
+            row=next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row),
+            running={b.name for b in ctx.facts.running},
+        )
         self.pipeline.before_forward = self._check_frozen
         self.at_end.callback(self.pipeline.close)
         self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
@@ -134,17 +162,26 @@ class SplitReplica(Replica):
 
     def gradients(self) -> Update:
         """Compute this step's gradients, and subtract the time spent communicating from the reported compute time."""
-        before, waited = self._seconds_in_links(), self.pipeline.waited_s if self.pipeline else 0.0
+        link_before = self._seconds_in_links()
+        wait_before = self.pipeline.waited_s if self.pipeline else 0.0
         self.stepped_parts.clear_gradients()
         self.gather_log.begin()
         with explain_mismatch(self.layout), self._tensor_parallel():
             update = super().gradients()
-        waited = (self.pipeline.waited_s if self.pipeline else 0.0) - waited
-        self.report.wait_s += waited
+
+        communication_s = self._seconds_in_links() - link_before
+        if self.pipeline:
+            wait_s = self.pipeline.waited_s - wait_before
+            self.report.wait_s += wait_s
+            communication_s += wait_s
         # On a GPU, the host may wait while the device computes.
-        self.report.compute_s = max(0.0, self.report.compute_s - (self._seconds_in_links() - before + waited))
+        self.report.compute_s = max(0.0, self.report.compute_s - communication_s)
+
+        # Several workers share a local batch, which must count only once.
         if not self.mesh_position.reports:
-            update.weight, self.report.losses, self.report.weights = 0.0, [0.0], [0.0]
+            update.weight = 0.0
+            self.report.losses = [0.0]
+            self.report.weights = [0.0]
         return update
 
     def _seconds_in_links(self) -> float:
@@ -153,20 +190,27 @@ class SplitReplica(Replica):
 
     def _tensor_parallel(self) -> AbstractContextManager[Any]:
         """Return the context for the forward and backward passes of a tensor-parallel model."""
-        return tensor_parallel_context(self.ctx.facts.tensor) if self.layout.tensor > 1 else nullcontext()
+        if self.layout.tensor == 1:
+            return nullcontext()
+        return tensor_parallel_context(self.ctx.facts.tensor)
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
-        done = super()._compute(draw) if self.pipeline is None else self._compute_in_stages(self.pipeline, draw)
+        if self.pipeline is None:
+            result = super()._compute(draw)
+        else:
+            result = self._compute_in_stages(self.pipeline, draw)
         for p in self.params.values():
             # PyTorch leaves partial sums in the gradients of row-sharded embeddings, and of parameters used between a
             # column-parallel and a row-parallel layer.
-            if isinstance(p.grad, DTensor) and isinstance(p, DTensor) and p.grad.placements != p.placements:
-                p.grad = p.grad.redistribute(placements=p.placements)
-            elif isinstance(p.grad, DTensor) and not isinstance(p, DTensor):  # the dry run did not use this parameter
+            if not isinstance(p.grad, DTensor):
+                continue
+            if not isinstance(p, DTensor):  # the dry run did not use this parameter
                 p.grad = full_tensor(p.grad)
+            elif p.grad.placements != p.placements:
+                p.grad = p.grad.redistribute(placements=p.placements)
         if self.pipeline is not None:
             self._sum_shared_gradients()
-        return done
+        return result
 
     def _loss(self, batch: Any) -> Tensor:
         loss: Tensor = full_tensor(super()._loss(batch))
@@ -203,25 +247,33 @@ class SplitReplica(Replica):
         Return the data loading time in seconds, the weighted sum of the micro-batch losses, and the sum of their
         weights.
         """
-        begin = time.perf_counter()
-        pieces = self._pieces(draw)
-        batches, weights = list[Any](), list[float]()
-        for each in pieces:
-            batch, weight = self.load_weighted(each)
+        # Load all micro-batches first, because the schedule interleaves them.
+        started_at = time.perf_counter()
+        batches = []
+        weights = []
+        for microbatch in self._pieces(draw):
+            batch, weight = self.load_weighted(microbatch)
             batches.append(batch)
             weights.append(float(weight))
-        loaded = time.perf_counter()
+        loaded_at = time.perf_counter()
         if self.gpu is not None:
             self.gpu.lap("data")
-        shares = [n / self.total_examples for n in weights]
-        losses = pipeline.step(batches, shares, key_int(self.seed, "step", self.share, self.step) >> 1, self.precision)
+
+        # Run the schedule.
+        losses = pipeline.step(
+            batches,
+            shares=[weight / self.total_examples for weight in weights],
+            seed=key_int(self.seed, "step", self.share, self.step) >> 1,
+            precision=self.precision,
+        )
         self._check_frozen()
         for loss, batch in zip(losses, batches, strict=True):
             if not math.isfinite(loss):
                 check_inputs(self, loss, batch)
         if self.spans is not None:
-            self.spans.add("pipeline", loaded, time.perf_counter())
-        return loaded - begin, sum(loss * n for loss, n in zip(losses, weights, strict=True)), sum(weights)
+            self.spans.add("pipeline", loaded_at, time.perf_counter())
+        loss_sum = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
+        return loaded_at - started_at, loss_sum, sum(weights)
 
     def _check_frozen(self) -> None:
         """Raise TaskError if the task froze a parameter during training.
@@ -229,18 +281,22 @@ class SplitReplica(Replica):
         A pipeline calls ``loss`` several times per step, so a task that counts those calls would freeze the parameter
         at the wrong step.
         """
-        if frozen := next((n for n, p in self.params.items() if not p.requires_grad), ""):
-            raise TaskError(
-                f"{type(self.task).__name__} freezes parameter {frozen!r} during training. Pipeline parallelism does "
-                "not support this, because it calls loss() several times per step and the parameter could be frozen "
-                "at the wrong step. Freeze it in model() for the whole run, or use --pattern allreduce."
-            )
+        for name, p in self.params.items():
+            if not p.requires_grad:
+                raise TaskError(
+                    f"{type(self.task).__name__} freezes parameter {name!r} during training. Pipeline parallelism does "
+                    "not support this, because it calls loss() several times per step and the parameter could be "
+                    "frozen at the wrong step. Freeze it in model() for the whole run, or use --pattern allreduce."
+                )
 
     def _sum_shared_gradients(self) -> None:
         """All-reduce the gradients of parameters that are shared by stages on different workers."""
         for p in self.shared_by_stages:
             if p.requires_grad:
-                grad = torch.zeros_like(local(p), device=self.ctx.device) if p.grad is None else local(p.grad)
+                if p.grad is None:
+                    grad = torch.zeros_like(local(p), device=self.ctx.device)
+                else:
+                    grad = local(p.grad)
                 self.mesh_position.link_on(PIPELINE).all_reduce([grad])
                 if not p.is_meta and p.grad is None:
                     p.grad = placed_like(grad, p)
@@ -266,12 +322,18 @@ class SplitReplica(Replica):
 
         The worker with the last stage returns each metric's sum and count. The other workers return an empty dict.
         """
-        task, model, facts = self.task, self.model, self.ctx.facts.pipeline
+        task = self.task
+        model = self.model
+        facts = self.ctx.facts.pipeline
         assert facts is not None
         seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages
         parts = pipeline.evaluate(lambda: task.evaluate(model, batch), seed)
-        loss = pipeline.evaluate(lambda: task.loss(model, batch), seed) if facts.loss_aside else None
-        return {} if parts is None else validate_sums(task, batch, parts, lambda: loss)
+        loss = None
+        if facts.loss_aside:
+            loss = pipeline.evaluate(lambda: task.loss(model, batch), seed)
+        if parts is None:
+            return {}
+        return validate_sums(task, batch, parts, lambda: loss)
 
     # Unsharded state
 

@@ -70,9 +70,9 @@ class Coordinator:
     def leads(self) -> bool:
         return self.voter.view.lead == self.rank and self.may_lead()
 
-    @property
-    def others(self) -> list[int]:
-        return [server for server in sorted(self.voter.view.servers) if server != self.rank]
+    def send_to_followers(self, message: m.Any) -> None:
+        for server in sorted(self.voter.view.servers - {self.rank}):
+            self.outbox.send(server, message)
 
     def lead(self) -> Iterator[SafePoint]:
         """Coordinate training until the run ends or another server takes over."""
@@ -179,7 +179,7 @@ class Coordinator:
         if ask.done is not None:
             if not ask.done.has and 0 in self.server.shards:
                 self.server.shards[0].reading.pop(peer, None)
-            self.on_done(peer, ask.done)
+            self.on_done(ask.done)
         if ask.part is not None:
             self.evaluation.add(ask.number, ask.part, payload)
         self.assign_work()
@@ -227,7 +227,7 @@ class Coordinator:
         version = self.closing.version if self.queue.bound is None else self.queue.lowest
         return None if share is None else m.Train(server.epoch, share.batch, share.share, version)
 
-    def on_done(self, peer: int, done: m.Done) -> None:
+    def on_done(self, done: m.Done) -> None:
         share = Share(done.batch, done.share)
         if not self.server.is_closed(done.batch) and self.has_all_of(share):
             self.closing.add(share, done)
@@ -248,8 +248,7 @@ class Coordinator:
             report.staleness = [closed.version - 1 - done.version for done in closed.done]
             waits = self.pattern.waits
             close = m.Close(self.server.epoch, closed.version, closed.batch, closed.shares, closed.factor, waits)
-            for other in self.others:
-                self.outbox.send(other, close)
+            self.send_to_followers(close)
             self.server.on_close(self.rank, close, ())
             if not waits:
                 self.note_update()
@@ -257,8 +256,7 @@ class Coordinator:
     def on_joined(self, peer: int, joined: m.Joined, _: Any) -> None:
         if (norm := self.closing.joined(peer, joined)) is not None:
             apply = m.Apply(self.server.epoch, joined.version, norm)
-            for other in self.others:
-                self.outbox.send(other, apply)
+            self.send_to_followers(apply)
             self.server.on_apply(self.rank, apply, ())
             self.note_update()
             self.close_next()
@@ -308,21 +306,16 @@ class Coordinator:
                 f"Server {self.rank} is no longer the coordinator, or the set of active servers has changed."
             )
 
-    def collect(self) -> list[dict[str, Any]]:
-        """Gather the states of all shards, in order."""
-        self.states, asked = {n: shard.holding.state() for n, shard in self.server.shards.items()}, -1
-        while len(self.states) < len(self.server.flats):
-            if asked != self.server.epoch:
-                asked = self.server.epoch
-                for shard, chain in enumerate(self.voter.view.chains):
-                    if shard not in self.states:
-                        self.outbox.send(chain[0], m.Collect(self.server.epoch, shard, self.server.version))
-            self.serve_as_coordinator()
-        return [self.states[shard] for shard in sorted(self.states)]
-
     def on_state(self, peer: int, state: m.State, payload: Sequence[memoryview]) -> None:
         self.states[state.shard] = decode_state(peer, state, payload)
 
     def parts(self) -> dict[str, Any]:
         """Gather the shards and return the contents of a checkpoint."""
-        return self.checkpoint.parts(self.collect(), self.server.version)
+        server = self.server
+        self.states = {n: shard.holding.state() for n, shard in server.shards.items()}
+        for shard, chain in enumerate(self.voter.view.chains):
+            if shard not in self.states:
+                self.outbox.send(chain[0], m.Collect(server.epoch, shard, server.version))
+        while len(self.states) < len(server.flats):
+            self.serve_as_coordinator()
+        return self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)

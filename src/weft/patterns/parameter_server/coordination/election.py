@@ -118,7 +118,7 @@ class ElectionManager:
             self.election.grants.pop(peer, None)
             self.ask([peer])
 
-    def on_busy(self, peer: int, busy: m.Busy, _: Any = None) -> None:
+    def on_busy(self, peer: int, busy: m.Busy, _: Any) -> None:
         if peer == self.voter.view.lead:
             self.endpoint.patience[peer] = self.endpoint.deadline_s if busy.busy else self.server.pattern.detect_s
 
@@ -200,7 +200,7 @@ class ElectionManager:
         for member in self.unreachable_replicas:
             self.server.outbox.send(self.voter.view.lead, m.Misses(self.voter.view.epoch, member))
 
-    def on_misses(self, peer: int, misses: m.Misses, _: Any = None) -> None:
+    def on_misses(self, peer: int, misses: m.Misses, _: Any) -> None:
         self.missed.add(misses.member)
 
     # -- elections
@@ -234,7 +234,7 @@ class ElectionManager:
         self.election = None
         self.not_before = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
 
-    def on_propose(self, peer: int, propose: m.Propose, _: Any = None) -> None:
+    def on_propose(self, peer: int, propose: m.Propose, _: Any) -> None:
         self.newest = max(self.newest, propose.view.epoch)
         if self.voter.grants(propose.epoch, peer, propose.view, self.is_reachable):
             self.server.outbox.send(peer, m.Grant(propose.epoch, self.voter.view, self.server.told()))
@@ -243,12 +243,12 @@ class ElectionManager:
             if self.voter.view.lead == self.server.rank:  # others may have granted it, so we must propose a later epoch
                 self.voter.promised = max(self.voter.promised, propose.epoch)
 
-    def on_grant(self, peer: int, grant: m.Grant, _: Any = None) -> None:
+    def on_grant(self, peer: int, grant: m.Grant, _: Any) -> None:
         if self.election is not None and grant.epoch == self.election.epoch:
             self.election.grants[peer] = (grant.view, grant.told)
             self.election.denied.discard(peer)
 
-    def on_deny(self, peer: int, deny: m.Deny, _: Any = None) -> None:
+    def on_deny(self, peer: int, deny: m.Deny, _: Any) -> None:
         self.newest = max(self.newest, deny.of)
         if self.election is not None:
             self.election.denied.add(peer)
@@ -288,14 +288,14 @@ class ElectionManager:
 
     # -- installing a view
 
-    def on_install(self, peer: int, install: m.Install, _: Any = None) -> None:
+    def on_install(self, peer: int, install: m.Install, _: Any) -> None:
         if self.voter.adopts(install.view):
             self.election, self.newest = None, max(self.newest, install.view.epoch)
             self.candidate.install(install)
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
 
-    def on_ready(self, peer: int, ready: m.Ready, _: Any = None) -> None:
+    def on_ready(self, peer: int, ready: m.Ready, _: Any) -> None:
         if ready.epoch == self.voter.view.epoch and peer in self.awaited:
             self.awaited.discard(peer)
             if not self.awaited:

@@ -9,7 +9,7 @@ from weft.patterns.parameter_server.membership import Voter
 from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuffers
 from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.served_shard import ServedShard, Step
-from weft.patterns.parameter_server.tensor_layout import bytes_of, rows_in
+from weft.patterns.parameter_server.tensor_layout import pack_rows, rows_in
 
 
 class ChainReplication:
@@ -32,10 +32,9 @@ class ChainReplication:
         if not behind:
             self.outbox.send(view.lead, m.Joined(view.epoch, shard.number, version, holding.square))
             return
-        counts = [len(rows.places) for rows in holding.rows]
+        counts, sparse = pack_rows(holding.rows)
         copy = m.Copy(view.epoch, shard.number, version, batch, holding.square, sorted(holding.absent), counts)
-        parts = [rows.places for rows in holding.rows] + [rows.values for rows in holding.rows]
-        self.outbox.send(behind[0], copy, [holding.joined.data, *(bytes_of(part) for part in parts)])
+        self.outbox.send(behind[0], copy, [holding.joined.data, *sparse])
 
     def take(
         self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes, shard: ServedShard | None, version: int

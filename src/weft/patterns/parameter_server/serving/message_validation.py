@@ -146,7 +146,7 @@ class MessageValidator:
 
     def _problem_of_gradient(self, message: m.Push | m.Copy, sender: int) -> str:
         flat = self.flats[message.shard]
-        sizes = [table.piece.stop - table.piece.start for table in flat.tables]
+        sizes = [table.piece.size for table in flat.tables]
         if len(message.rows) != len(sizes) or any(not 0 <= k <= n for k, n in zip(message.rows, sizes, strict=True)):
             return f"process {sender} pushed the row counts {message.rows} for tables of sizes {sizes}"
         if not set(message.absent) <= set(range(len(flat.pieces))):
@@ -158,9 +158,8 @@ class MessageValidator:
         if not 0 <= look.table < len(tables):
             return f"worker {worker} requested table {look.table}, but there are {len(tables)} tables"
         piece = tables[look.table].piece
-        if not 0 <= look.count <= piece.stop - piece.start:
-            rows = piece.stop - piece.start
-            return f"worker {worker} requested {look.count} rows of {piece.name!r}, but this server has {rows}"
+        if not 0 <= look.count <= piece.size:
+            return f"worker {worker} requested {look.count} rows of {piece.name!r}, but this server has {piece.size}"
         return ""
 
 

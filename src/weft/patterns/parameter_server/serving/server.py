@@ -39,10 +39,8 @@ class Server:
         self.ctx, self.endpoint, self.pattern = ctx, ctx.elastic.endpoint, cast(ParameterServer, ctx.pattern)
         self.rank, self.flats = ctx.rank, all_flats
         self.servers = range(ctx.world, ctx.world + len(all_flats))
-        shapes = {p.name: p.shape for p in ctx.facts.params}
-        total, seed = ctx.total_steps, ctx.config.seed
-        pushes = shard_compressors(self.pattern.compress, all_flats, shapes, total, seed)
-        reads = shard_compressors(self.pattern.compress_values, all_flats, shapes, total, seed)
+        pushes = shard_compressors(ctx, self.pattern.compress, all_flats)
+        reads = shard_compressors(ctx, self.pattern.compress_values, all_flats)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
         self.built = FullModel(ctx)
         own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
@@ -61,8 +59,8 @@ class Server:
         self.reads = ParameterReads(self.outbox, self.voter, reads, self.pattern.predicts)
         self.report = StepReport()
         self.handlers: Handlers = {
-            m.Pull: self.on_pull,
-            m.Look: self.on_look,
+            m.Pull: self.on_read,
+            m.Look: self.on_read,
             m.Close: self.on_close,
             m.Copy: self.on_copy,
             m.Apply: self.on_apply,
@@ -94,11 +92,8 @@ class Server:
 
     # -- workers
 
-    def on_pull(self, peer: int, pull: m.Pull, payload: Sequence[memoryview]) -> None:
-        self.reads.answer(peer, pull, payload, self.shards[pull.shard])
-
-    def on_look(self, peer: int, look: m.Look, payload: Sequence[memoryview]) -> None:
-        self.reads.answer(peer, look, payload, self.shards[look.shard])
+    def on_read(self, peer: int, request: m.Pull | m.Look, payload: Sequence[memoryview]) -> None:
+        self.reads.answer(peer, request, payload, self.shards[request.shard])
 
     def hold(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
         """Store a worker's gradient until the coordinator orders the update for its batch.
