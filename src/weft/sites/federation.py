@@ -134,8 +134,8 @@ class Federation:
     def _make_server(self, running: Sequence[str]) -> FederatedServer:
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if name in running}
         download = make_compression(self.pattern.compress_values, self.params, (), self.offer.seed)
-        rows = self.pattern.drawn(len(self.names)) if self.pattern.combine.robust else 0
-        return FederatedServer(self.pattern, GlobalModel(self.params, buffers, self.optimizer, download), rows)
+        num_kept = self.pattern.drawn(len(self.names)) if self.pattern.combine.robust else 0
+        return FederatedServer(self.pattern, GlobalModel(self.params, buffers, self.optimizer, download), num_kept)
 
     @torch.no_grad()
     def train(
@@ -187,7 +187,7 @@ class Federation:
 
     def _requests(self, asked: Sequence[str], cohort: Cohort | None = None) -> dict[str, Train]:
         model = self.server.model
-        tensors = pack({**model.named, **model.running}, model.compression)
+        tensors = pack(model.tensors, model.compression)
         options = [
             {k: plain for k, v in group.items() if (plain := _plain(v)) is not None}
             for group in options_of(self.optimizer)
@@ -255,7 +255,7 @@ class Federation:
     def evaluate(self, ask: Transport, present: Sequence[str]) -> dict[str, float]:
         """Return the mean of each validation metric over the sites that share it, weighted by their examples."""
         model = self.server.model
-        answers = ask(dict.fromkeys(present, Evaluate(pack({**model.named, **model.running}))), 0)
+        answers = ask(dict.fromkeys(present, Evaluate(pack(model.tensors))), 0)
         sums, weights = defaultdict[str, float](float), defaultdict[str, float](float)
         for name in sorted(answers):
             if isinstance(metrics := self._body(name, answers[name]), Metrics) and metrics.examples > 0:

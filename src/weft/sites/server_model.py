@@ -22,6 +22,7 @@ from weft.patterns.preflight.model import check_complex, check_lazy, trainable
 from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
 from weft.patterns.training.attributes.attribute_state import sampled
 from weft.patterns.training.batch_placement import enter_training, place_model
+from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
 from weft.task import KNOWN_GOALS, Parameters, Task, goals_of
@@ -73,10 +74,6 @@ def describe_layers(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
     """Return a digest of what task options commonly change besides tensors, such as dropout or the optimizer."""
     layers = [(type(m).__name__, m.extra_repr() * type(m).__module__.startswith("torch.")) for m in model.modules()]
     return hashlib.sha256(repr([layers, type(optimizer).__name__, len(optimizer.param_groups)]).encode()).hexdigest()
-
-
-def dtype_name(tensor: torch.Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
 
 
 def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -> Facts:

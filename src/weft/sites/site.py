@@ -256,8 +256,7 @@ class Site:
         body, trainer = answer.body, self.trainer
         details = msgspec.structs.asdict(body) if isinstance(body, Ready | Update | Metrics | Declined) else {}
         if trainer is not None and (details.pop("tensors", None) or isinstance(body, MaskedInput)):
-            sent = [*trainer.params, *trainer.global_model.running]
-            details["tensors"] = [name for name in sent if name not in trainer.withheld]
+            details["tensors"] = [name for name in trainer.global_model.tensors if name not in trainer.withheld]
         if isinstance(body, Unmasking):
             details["survivors"] = self._survivors
         details.pop("round", None)

@@ -184,7 +184,7 @@ class SiteTrainer:
         """Load the global model for round ``number``, or for an evaluation, for which it is never compressed."""
         model = self.global_model
         compression = None if number is None else model.compression
-        unpack(tensors, {**model.named, **model.running}, compression, number=number or 0)
+        unpack(tensors, model.tensors, compression, number=number or 0)
         with torch.no_grad():
             model.set_start()
 

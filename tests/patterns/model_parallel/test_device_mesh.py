@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,7 +20,7 @@ layouts = st.builds(Layout, degrees, degrees, degrees, degrees)
 @given(layouts)
 def test_place_and_rank_are_inverse(layout: Layout) -> None:
     places = [layout.place(rank) for rank in range(layout.world)]
-    assert [layout.rank(**place) for place in places] == list(range(layout.world))
+    assert [tuple(place[axis] for axis in AXES) for place in places] == list(product(*map(range, layout.degrees)))
 
 
 @few_examples

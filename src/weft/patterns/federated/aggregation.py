@@ -9,8 +9,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from weft.aggregate.combine import Combine
-from weft.errors import TaskError
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
@@ -18,7 +16,6 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
 from weft.patterns.federated.rounds import Request
 from weft.patterns.federated.server_optimizer import effective_steps
-from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.running_buffers import fill_lowest
 
 
@@ -56,16 +53,16 @@ class UpdateSum:
     """
 
     def __init__(
-        self, pattern: Federated, global_model: GlobalModel, rows: int, corrections: DriftCorrection | None
+        self, pattern: Federated, global_model: GlobalModel, num_kept: int, corrections: DriftCorrection | None
     ) -> None:
-        """Allocate the sums, and space for ``rows`` individual client updates (0 if only the sum is needed)."""
+        """Allocate the sums, and space for ``num_kept`` individual client updates (0 if only the sum is needed)."""
         self.pattern, self.corrections = pattern, corrections
         params = global_model.params
         self.flat_sums, sums = stacked_zeros(params, 1, global_model.separate)
         self.sums = [t[0] for t in sums]  # per-parameter views of flat_sums
         self.buffers = BufferMean(global_model.buffers)
         #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
-        self.per_client = params[0].new_zeros(rows, 1 + sum(p.numel() for p in params)).detach()
+        self.per_client = params[0].new_zeros(num_kept, 1 + sum(p.numel() for p in params)).detach()
         self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
 
     def start_round(self, selected: Round, weights: ClientWeights) -> None:
@@ -127,27 +124,3 @@ class BufferMean:
         for total, buffer in zip(self.sums, self.buffers, strict=True):
             if weight:
                 buffer.copy_(total / weight if buffer.is_floating_point() else total)
-
-
-def combine_robustly(
-    rule: Combine, per_client: Tensor, clients: Sequence[int], liars: ByzantineWorkers, number: int
-) -> Tensor:
-    """Aggregate the clients' individual updates into one, using a Byzantine-robust rule.
-
-    Args:
-        rule: The aggregation rule.
-        per_client: One row per client, laid out as in ``UpdateSum.per_client``.
-        clients: The client that each row belongs to.
-        liars: The simulated Byzantine clients, whose attack is applied before aggregation.
-        number: The zero-based round number, for the error message.
-    """
-    sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
-    updates = liars.apply_attack(sent)
-    known = len(sent) - len(updates)
-    if len(updates) < rule.least_without(known):
-        raise TaskError(
-            f"Round {number + 1} has usable updates from only {len(updates)} client{'s' * (len(updates) != 1)}, "
-            f"because the others dropped out or sent non-finite values. combine={rule} needs at least "
-            f"{rule.least_without(known)}. Sample more clients."
-        )
-    return rule(torch.stack(list(updates.values())), known)

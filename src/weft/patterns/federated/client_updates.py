@@ -23,18 +23,13 @@ class ClientUpdates(NamedTuple):
     weights: Sequence[float]  # each client's mean weight per example, according to num_examples
     flat: Sequence[Tensor] = ()  # optional buffers behind ``updates``, one per dtype: (clients, elements)
 
-    def are_finite(self) -> list[bool]:
-        """Return, for each client, whether both its loss and its update are finite."""
-        if all(map(math.isfinite, self.losses)) and all_finite(self.flat or self.updates):
-            return [True] * len(self.clients)
-        largest = torch.stack([rows_of(update).abs().amax(1).double() for update in self.updates if update[0].numel()])
-        return [
-            math.isfinite(a) and math.isfinite(b) for a, b in zip(largest.amax(0).tolist(), self.losses, strict=True)
-        ]
-
     def finite_only(self) -> ClientUpdates:
         """Return the updates without the clients whose loss or update is non-finite."""
-        return self.select([row for row, finite in enumerate(self.are_finite()) if finite])
+        if all(map(math.isfinite, self.losses)) and all_finite(self.flat or self.updates):
+            return self
+        largest = torch.stack([rows_of(update).abs().amax(1).double() for update in self.updates if update[0].numel()])
+        finite = largest.amax(0).isfinite().tolist()
+        return self.select([row for row, loss in enumerate(self.losses) if finite[row] and math.isfinite(loss)])
 
     def select(self, rows: list[int]) -> ClientUpdates:
         """Return the updates in ``rows``, which must be in ascending order."""

@@ -33,6 +33,7 @@ class GlobalModel:
         """
         self.named, self.compression = params, compression
         self.params: list[Tensor] = list(params.values())
+        self.tensors = {**params, **running}  # everything that is sent to a client
         self.running, self.buffers = running, list(running.values())
         #: PyTorch's fused optimizers assume contiguous memory, and silently give wrong results on views of a shared
         #: buffer.

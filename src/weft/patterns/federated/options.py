@@ -51,7 +51,7 @@ class Server:
                 raise ConfigError(f"server.{name}={value} is invalid. Use a number of at least 0 and below 1.")
         unused = {"sgd": ("beta2", "tau"), "adagrad": ("beta2",)}.get(self.rule, ())
         for name in unused:
-            if getattr(self, name) != type(self).__dataclass_fields__[name].default:
+            if getattr(self, name) != getattr(type(self), name):
                 raise Incompatible(
                     f"server.{name}={getattr(self, name)} does not apply to the server optimizer {self.rule!r}. "
                     "Remove the option, or use server=adam."
@@ -121,7 +121,7 @@ class Personal:
                 f"personal.pull={self.pull} is invalid. Use a positive number, or 0 for independent models."
             )
         for name, rule in (("epochs", "tune"), ("pull", "ditto")):
-            if self.rule != rule and getattr(self, name) != type(self).__dataclass_fields__[name].default:
+            if self.rule != rule and getattr(self, name) != getattr(type(self), name):
                 raise Incompatible(
                     f"personal.{name} only applies to personal={rule}, not to personal={self.rule}. Remove it."
                 )

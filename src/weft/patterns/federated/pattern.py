@@ -225,7 +225,7 @@ class Federated(FederatedOptions):
         few = rounds * self.drawn(len(facts.federated.client_examples)) < MIN_VECTORIZED_CLIENTS
         return "too few clients to benefit" if self.stack == "auto" and few else ""
 
-    def rows(self, facts: Facts) -> int:
+    def max_stacked_clients(self, facts: Facts) -> int:
         """Return the maximum number of clients that are trained in one vectorized group."""
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
         return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
@@ -286,16 +286,16 @@ class FederatedCosts(CostModel[Federated]):
         pattern = self.pattern
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
-        rows = (
+        stacked = (
             1
             if pattern.why_sequential(facts, pattern.rounds or MIN_VECTORIZED_CLIENTS)
-            else -(-pattern.rows(facts) // workers)
+            else -(-pattern.max_stacked_clients(facts) // workers)
         )
         result = {
             "parameters": sum(p.nbytes for p in facts.params) + trained,  # the model and the starting point
             "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
-            "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
+            "clients": stacked * (trained * (1 + (stacked > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if pattern.combine.robust:
@@ -305,7 +305,7 @@ class FederatedCosts(CostModel[Federated]):
             under_way = pattern.concurrency(len(facts.federated.client_examples))
             result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
         if pattern.corrects_drift:
-            result["corrections"] = trained * (3 + 2 * rows) + min(trained * played, IN_MEMORY_BYTES)
+            result["corrections"] = trained * (3 + 2 * stacked) + min(trained * played, IN_MEMORY_BYTES)
         if pattern.uses_error_feedback:
             large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
             result["unsent"] = min(large * played, IN_MEMORY_BYTES)
@@ -438,7 +438,9 @@ class FederatedResolver(OptionResolver[Federated]):
         return own | {
             "algorithm": pattern.algorithm,
             "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} per {name} ({of})",
-            "stack": f"off ({alone})" if alone else f"on (up to {pattern.rows(facts)} clients are vectorized)",
+            "stack": f"off ({alone})"
+            if alone
+            else f"on (up to {pattern.max_stacked_clients(facts)} clients are vectorized)",
         }
 
     def warnings(self, facts: Facts, config: Config) -> list[str]:

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from weft.errors import TaskError
 from weft.patterns.aspects import PAST, SERVED
-from weft.patterns.federated.aggregation import ClientWeights, UpdateSum, combine_robustly
+from weft.patterns.federated.aggregation import ClientWeights, UpdateSum
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.device_simulation import Round
@@ -33,14 +34,14 @@ class FederatedServer:
     The simulator calls ``step`` in place of ``apply``, after it has added up the sums of all workers.
 
     Args:
-        rows: The number of individual updates to keep for a robust rule, or 0 if their sum is enough.
+        num_kept: The number of individual updates to keep for a robust rule, or 0 if their sum is enough.
     """
 
     def __init__(
-        self, pattern: Federated, model: GlobalModel, rows: int = 0, corrections: DriftCorrection | None = None
+        self, pattern: Federated, model: GlobalModel, num_kept: int = 0, corrections: DriftCorrection | None = None
     ) -> None:
         self.pattern, self.model = pattern, model
-        self.sum = UpdateSum(pattern, model, rows, corrections)
+        self.sum = UpdateSum(pattern, model, num_kept, corrections)
         self.optimizer = make_server(pattern.server, model.named.values())
         self._step = unwrapped_step(self.optimizer)
 
@@ -72,10 +73,22 @@ class FederatedServer:
         self.model.restore()
         self.model.end_round(self.selected)
 
-    def combine_robustly(self, gradients: Sequence[Tensor], liars: ByzantineWorkers | None = None) -> None:
-        """Overwrite ``gradients`` with the negated robust aggregate of the round's individual updates."""
-        liars = liars or ByzantineWorkers("none", 0, 0)
-        combined = combine_robustly(self.pattern.combine, self.sum.per_client, self.sum.clients, liars, self.number)
+    def combine_robustly(self, gradients: Sequence[Tensor], attackers: ByzantineWorkers | None = None) -> None:
+        """Overwrite ``gradients`` with the negated robust aggregate of the round's individual updates.
+
+        The attack of the simulated ``attackers`` is applied first.
+        """
+        rule = self.pattern.combine
+        sent = {c: row[1:] for c, row in zip(self.sum.clients, self.sum.per_client, strict=False) if row[0] > 0}
+        updates = (attackers or ByzantineWorkers("none", 0, 0)).apply_attack(sent)
+        known = len(sent) - len(updates)
+        if len(updates) < rule.least_without(known):
+            raise TaskError(
+                f"Round {self.number + 1} has usable updates from only {len(updates)} "
+                f"client{'s' * (len(updates) != 1)}, because the others dropped out or sent non-finite values. "
+                f"combine={rule} needs at least {rule.least_without(known)}. Sample more clients."
+            )
+        combined = rule(torch.stack(list(updates.values())), known)
         for tensor, values in zip(gradients, combined.split([t.numel() for t in gradients]), strict=True):
             torch.neg(values.view(tensor.shape), out=tensor)
 

@@ -132,15 +132,9 @@ class FederatedOptions(Pattern):
                     raise UnknownName.of(f"{name} of federated", preset, kind.presets)
                 object.__setattr__(self, name, kind.presets[preset])
         self._check_protection()
-        for name, value, least in (
-            ("clients", self.clients, 0),
-            ("sample", self.sample, 0),
-            ("buffer", self.buffer, 0),
-            ("rounds", self.rounds, 0),
-            ("local_epochs", self.local_epochs, 1),
-            ("local_steps", self.local_steps, 0),
-        ):
-            if value < least:
+        minimums = {"clients": 0, "sample": 0, "buffer": 0, "rounds": 0, "local_epochs": 1, "local_steps": 0}
+        for name, least in minimums.items():
+            if (value := getattr(self, name)) < least:
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
         if self.local_steps and self.local_epochs != 1:
             raise ConfigError(

@@ -7,7 +7,6 @@ so the workers that communicate most tend to share a host.
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -61,24 +60,17 @@ class Layout:
             rank, places[axis] = divmod(rank, n)
         return places
 
-    def rank(self, **places: int) -> int:
-        result = 0
-        for axis, n in zip(AXES, self.degrees, strict=True):
-            result = result * n + places.get(axis, 0)
-        return result
-
     def local_batch_of(self, rank: int) -> int:
         place = self.place(rank)
         return place[DATA] * self.sharded + place[SHARDED]
 
     def groups(self, axis: str) -> list[tuple[int, ...]]:
         """Return the groups of ranks that differ only along ``axis``, each ordered by that coordinate."""
-        others = [(a, range(n)) for a, n in zip(AXES, self.degrees, strict=True) if a != axis]
-        along = range(getattr(self, axis))
-        return [
-            tuple(self.rank(**dict(zip([a for a, _ in others], at, strict=True)), **{axis: k}) for k in along)
-            for at in itertools.product(*(places for _, places in others))
-        ]
+        groups: dict[tuple[int, ...], list[int]] = {}
+        for rank in range(self.world):
+            others = tuple(k for name, k in self.place(rank).items() if name != axis)
+            groups.setdefault(others, []).append(rank)
+        return [tuple(ranks) for ranks in groups.values()]
 
     def crossing(self, axis: str, hosts: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
         """Return the groups along ``axis`` that span several hosts. ``hosts`` lists the ranks on each host."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
+from weft.patterns.model_parallel.replica.dtensors import local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
@@ -43,7 +45,7 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
             name = type(optimizer).__name__
             for _ in range(STEPS):
                 for part in parts:
-                    part.grad = random_like(part)
+                    part.grad = placed_like(torch.randn(local(part).shape, dtype=part.dtype), part)
                 optimizer.step()
         except WeftError:
             raise
@@ -62,15 +64,6 @@ def first_shard(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:
     part = tensor.chunk(degree)[0].clone()
     return nn.Parameter(
         DTensor.from_local(part, mesh, [Shard(0)], run_check=False, shape=tensor.shape, stride=tensor.stride())
-    )
-
-
-def random_like(part: Tensor) -> Tensor:
-    if not isinstance(part, DTensor):
-        return torch.randn(part.shape, dtype=part.dtype)
-    numbers = torch.randn(part.to_local().shape, dtype=part.dtype)
-    return DTensor.from_local(
-        numbers, part.device_mesh, part.placements, run_check=False, shape=part.shape, stride=part.stride()
     )
 
 
@@ -219,12 +212,9 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     gathered: set[str] = set()
     missed: list[str] = []
 
-    def watch(name: str) -> Callable[[nn.Module, Any, Any], None]:
-        def returned(module: nn.Module, args: Any, made: Any) -> None:
-            for t in collect_grad_tensors(made) if torch.is_grad_enabled() else ():
-                t.register_hook(lambda grad: gathered.add(name))
-
-        return returned
+    def watch(name: str, module: nn.Module, args: Any, output: Any) -> None:
+        for t in collect_grad_tensors(output) if torch.is_grad_enabled() else ():
+            t.register_hook(lambda grad: gathered.add(name))
 
     def read(saved: Tensor) -> Tensor:
         name = owner.get(saved.untyped_storage().data_ptr()) if saved.layout == torch.strided else None
@@ -232,7 +222,7 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
             missed.append(name)
         return saved
 
-    handles = [block.register_forward_hook(watch(name)) for name, block in blocks.items()]
+    handles = [block.register_forward_hook(partial(watch, name)) for name, block in blocks.items()]
     try:
         with torch.autograd.graph.saved_tensors_hooks(lambda t: t, read):
             made = loss()

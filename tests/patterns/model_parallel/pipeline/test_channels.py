@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given, settings
@@ -15,7 +16,6 @@ from tests.support.schedules import programs
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import (
     Transfer,
-    arrivals,
     channel_order,
     issue_order,
     validate,
@@ -99,18 +99,37 @@ def test_both_sides_know_the_order_of_messages(lists: Program) -> None:
         assert at == sorted(at)
 
 
-@pytest.mark.full
-@settings(max_examples=40)
-@given(programs(), st.randoms(use_true_random=False))
-def test_no_order_of_running_holds_more_than_is_told(lists: Program, rnd: random.Random) -> None:
-    told = arrivals(lists)
-    _, held = runs(lists, rnd)
-    assert all(held[channel] <= told[channel].held for channel in told)
-    for receiver in range(lists.ranks):
-        _, held = runs(lists, rnd, last=receiver)
-        for channel in told:
-            if channel[1] == receiver:
-                assert held[channel] == told[channel].held, "the slowest receiver holds as many as are told"
+class Arrivals(NamedTuple):
+    messages: int
+    overtaken: int  # the most messages that arrive before the one that is needed next
+    held: int  # the largest backlog of the slowest possible receiver
+
+
+def most_overtaken(program: Program, channel: tuple[int, int], sent: list[Action]) -> int:
+    arriving = iter(sent)
+    kept: set[object] = set()
+    most = 0
+    coming = {program.produces(action) for action in sent}
+    for action in program.actions[channel[1]]:
+        needed = program.needs(action)
+        if needed is None or needed not in coming:
+            continue
+        while needed not in kept:
+            given = program.produces(next(arriving))
+            assert given is not None
+            kept.add(given)
+        kept.remove(needed)
+        most = max(most, len(kept))
+    return most
+
+
+def arrivals(lists: Program) -> dict[tuple[int, int], Arrivals]:
+    return {
+        channel: Arrivals(
+            len(sent), most_overtaken(lists, channel, sent), runs(lists, random.Random(0), last=channel[1])[1][channel]
+        )
+        for channel, sent in channel_order(lists).items()
+    }
 
 
 def test_messages_come_in_the_order_of_need_but_for_a_v() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.pipeline.schedule.channels import arrivals, in_flight, validate
+from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order, in_flight, validate
 from weft.patterns.model_parallel.pipeline.schedule.choose import rank_schedules
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, by_chunk
 from weft.patterns.model_parallel.pipeline.schedule.lower_bound import sequential_s
@@ -35,8 +35,8 @@ def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches
             assert times == [*(("F", t) for t in range(chunks)), *(("B", t) for t in reversed(range(chunks)))]
     whole = program(schedule, ranks, microbatches, v)
     assert in_flight(lists) == tuple(chunks * held for held in in_flight(whole))
-    assert {c: a.messages for c, a in arrivals(lists).items()} == {
-        c: chunks * a.messages for c, a in arrivals(whole).items()
+    assert {c: len(sent) for c, sent in channel_order(lists).items()} == {
+        c: chunks * len(sent) for c, sent in channel_order(whole).items()
     }
     costs = [ONE] * lists.stages
     assert peak_activations(lists, costs) == pytest.approx(peak_activations(whole, costs))

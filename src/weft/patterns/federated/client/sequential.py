@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
@@ -12,18 +13,14 @@ from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates
 
 
+@dataclass
 class SequentialClients:
     """A simulator that runs one client at a time and restores the model in between."""
 
-    def __init__(
-        self,
-        clients: Sequence[Client],
-        selection: ClientSelection,
-        personal_parts: PersonalModels | None,
-        corrections: DriftCorrection | None,
-    ) -> None:
-        self.clients, self.selection = clients, selection
-        self.personal_parts, self.corrections = personal_parts, corrections
+    clients: Sequence[Client]
+    selection: ClientSelection
+    personal_parts: PersonalModels | None
+    corrections: DriftCorrection | None
 
     def replies(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
         """Train the clients one at a time, and yield the reply of each.

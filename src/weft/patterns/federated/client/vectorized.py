@@ -130,13 +130,13 @@ class VectorizedClients:
         training, self.upload = clients[0].training, clients[0].upload
         self.training, self.global_model, self.selection = training, training.global_model, selection
         self.personal_parts, self.corrections = personal_parts, corrections
-        rows = selection.pattern.rows(selection.ctx.facts)
-        self.turns = GroupBatches(training, selection, [client.examples for client in clients], rows)
+        group_size = selection.pattern.max_stacked_clients(selection.ctx.facts)
+        self.turns = GroupBatches(training, selection, [client.examples for client in clients], group_size)
         self.step = VectorizedStep(training.task, training.model, self.global_model.named.values())
         self.step_optimizer = unwrapped_step(training.optimizer)
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
         self.groups = [[places[id(p)] for p in group["params"]] for group in training.optimizer.param_groups]
-        self.rows, self.values = stacked_zeros(self.global_model.start, rows, self.global_model.separate)
+        self.rows, self.values = stacked_zeros(self.global_model.start, group_size, self.global_model.separate)
         self.inputs: dict[int, list[Tensor]] = {}  # views of the first n clients' values, by n
         self.first: dict[int, list[nn.Parameter]] = {}  # the same views as parameters for the optimizer
 
@@ -203,10 +203,7 @@ class VectorizedClients:
         own = {} if self.personal_parts is None else self.personal_parts.by_place(client)
         if not own and client not in self.global_model.late:
             return None
-        start = self.global_model.start_of(client)
-        for place, value in own.items():
-            start[place] = value
-        return start
+        return [own.get(place, value) for place, value in enumerate(self.global_model.start_of(client))]
 
     def _start(self, others: Mapping[int, Sequence[Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
         """Return the clients' starting parameters, both as flat buffers and as one stacked view per parameter.

@@ -6,13 +6,19 @@ previous stage is waiting for them, and the weight gradients are computed later.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.pipelining._backward import stage_backward_input, stage_backward_weight
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_map_only
+
+
+def differentiable(pairs: Iterable[tuple[Tensor, Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
+    """Unzip pairs of an output and its gradient, and drop the outputs that do not require a gradient."""
+    kept = [(t, grad) for t, grad in pairs if t.requires_grad]
+    return [t for t, _ in kept], [grad for _, grad in kept]
 
 
 def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
@@ -55,4 +61,4 @@ def take_grad(tensor: Tensor) -> Tensor:
 
 def as_received(made: Any) -> Any:
     """Detach the tensors of a stage's output and make them autograd leaves, as if the next stage had received them."""
-    return tree_map(lambda t: t.detach().requires_grad_(t.is_floating_point()) if isinstance(t, Tensor) else t, made)
+    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.is_floating_point()), made)

@@ -204,7 +204,7 @@ class TracedRun:
         self.staged.compute = self._compute
         self.flow.begin(batch)
         with self.flow, torch.no_grad():
-            returned = self.staged.run(code, 0, len(self.staged.blocks) + 1, None)
+            returned = self.staged.run(code, 0, self.staged.num_items, None)
         if len(self._kinds) < len(self.staged.blocks):
             raise Incompatible(
                 f"{self._who} does not run block {self.staged.names[len(self._kinds)]!r} in every call of loss and "

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from weft.comm.channel import Channel, NcclChannel, close_all, fail_together
 from weft.errors import CommError, PeerLost
 from weft.patterns.context import Context
-from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
+from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, channel_order, issue_order
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
@@ -41,7 +41,7 @@ def drop_unused_parameters(
     model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, place: int
 ) -> None:
     """Move the parameters that none of this worker's stages use to the meta device."""
-    away = [n for n, items in uses.items() if place not in {chosen.worker_of(item) for item in items}]
+    away = [n for n, items in uses.items() if place not in chosen.workers_of(items)]
     replace_parameters(model, meta_parameters(model, away))
 
 
@@ -73,9 +73,8 @@ class PipelineExecutor:
         self.program, self.stages = chosen.program, chosen.stages
         self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
         self.staged.device = ctx.device  # this worker's stages may have no parameters
-        self.before_forward: Callable[[], None] = lambda: (
-            None
-        )  # called before each micro-batch, to check for side effects of the task's code
+        #: Called before each micro-batch, to check for side effects of the task's code.
+        self.before_forward: Callable[[], None] = lambda: None
         self.staged.running = [
             (at, max(facts.uses[n])) for n, each in buffer_slots(model, running).items() for at in each
         ]
@@ -216,8 +215,7 @@ class PipelineStep:
             ran = self.ran.pop(key)
             if given is None:
                 given = [torch.full_like(ran.made[0], self.shares[action.microbatch])]
-            pairs = [(t, grad) for t, grad in zip(ran.made, given, strict=True) if t.requires_grad]
-            outputs, grads = [t for t, _ in pairs], [grad for _, grad in pairs]
+            outputs, grads = differentiable(zip(ran.made, given, strict=True))
             if action.kind == "B":
                 made = full_backward(outputs, grads, ran.given)
             else:

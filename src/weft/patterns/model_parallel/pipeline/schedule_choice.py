@@ -84,16 +84,13 @@ class ChosenPipeline(NamedTuple):
     activation_bytes: tuple[float, ...]  # peak, by pipeline rank
     why: str
 
-    def stages_of(self, item: int) -> list[int]:
-        return [k for k, items in enumerate(self.stages) if item in items]
-
     def workers_of(self, items: Sequence[int]) -> set[int]:
         """Return the pipeline ranks that run the model parts with the indices ``items``."""
         return {self.worker_of(item) for item in items}
 
     def worker_of(self, item: int) -> int:
         """Return the pipeline rank that runs the model part with the index ``item``."""
-        return self.program.placement[self.stages_of(item)[0]]
+        return next(rank for rank, items in zip(self.program.placement, self.stages, strict=True) if item in items)
 
 
 def channel_name(sender: int, receiver: int) -> str:

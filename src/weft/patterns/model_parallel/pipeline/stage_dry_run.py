@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible, WeftError
+from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.parameter_replacement import replaced_parameters
@@ -63,13 +64,11 @@ def check_stages(
 
 def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> None:
     who = type(staged.task).__name__
-    buffers = {n: b.clone() for n, b in staged.model.named_buffers()}
     with torch.no_grad(), preserve_host_rng(), torch.random.fork_rng(devices=[]):
         staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
         try:
-            whole = values_of(staged.run(code, 0, len(staged.blocks) + 1, None))
-            for n, b in staged.model.named_buffers():
-                b.copy_(buffers[n])
+            with buffers_restored(staged.model):
+                whole = values_of(staged.run(code, 0, staged.num_items, None))
             parts = values_of(run_in_stages(staged, uses, method, code))
         finally:
             staged.on_item = ignore
@@ -86,7 +85,7 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
 def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
     """Run ``code`` as a sequence of stages, split after every block, and return the last stage's result."""
     made = None
-    for item in range(len(staged.blocks) + 1):
+    for item in range(staged.num_items):
         elsewhere = [n for n, items in uses.items() if item not in items]
         try:
             with replaced_parameters(staged.model, meta_parameters(staged.model, elsewhere)):

@@ -16,7 +16,7 @@ from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.facts import ItemFact, PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
+from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import (
@@ -61,9 +61,9 @@ def learn(
         flow = trace_data_flow(staged, batch, held_out)
         check_stages(staged, flow.uses, flow.written, batch, held_out, flow.loss_aside)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(len(staged.blocks) + 1)]
-        with background_load(beside, lambda: background_forward(task, model, staged, batch)):
-            items, unsplit = profile(task, model, staged, batch, weights, split)
+        weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(staged.num_items)]
+        with background_load(beside, lambda: background_forward(staged, batch)):
+            items, unsplit = profile(staged, batch, weights, split)
     finally:
         staged.undo()
         for n, p in model.named_parameters():
@@ -110,16 +110,14 @@ def execution_order(task: Task, model: nn.Module, batch: Any, names: Sequence[st
 
 
 @torch.no_grad()
-def background_forward(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
+def background_forward(staged: StagedModel, batch: Any) -> None:
     """Run a forward pass to simulate the load of another worker. This is called in a forked process."""
     torch.set_num_threads(1)  # only the forking thread survives a fork
     staged.compute = call_directly
-    staged.run(lambda: task.loss(model, batch), 0, len(staged.blocks) + 1, None)
+    staged.run(lambda: staged.task.loss(staged.model, batch), 0, staged.num_items, None)
 
 
 def profile(
-    task: Task,
-    model: nn.Module,
     staged: StagedModel,
     batch: Any,
     weights: Sequence[Sequence[nn.Parameter]],
@@ -140,13 +138,13 @@ def profile(
     while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
         if split and not unsplit:
             try:
-                halves.append(TimedPass(task, model, staged, batch, weights, split=True))
+                halves.append(TimedPass(staged, batch, weights, split=True))
             except CannotSplitBackward as error:
                 unsplit, halves = str(error), []
-        whole.append(TimedPass(task, model, staged, batch, weights, split=False, count=not whole))
+        whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
     counted = whole.pop(0)
     del halves[:1]
-    num = len(staged.blocks) + 1
+    num = staged.num_items
 
     # Medians compare items well, but a step also pays for occasional slow items. On a busy machine, the mean pass takes
     # about 10% longer than the sum of the medians, so scale them up.
@@ -189,15 +187,14 @@ class TimedPass:
 
     def __init__(
         self,
-        task: Task,
-        model: nn.Module,
         staged: StagedModel,
         batch: Any,
         weights: Sequence[Sequence[nn.Parameter]],
         split: bool,
         count: bool = False,
     ) -> None:
-        num = len(staged.blocks) + 1
+        num = staged.num_items
+        model = staged.model
         self.staged, self.split = staged, split
         self.given: list[list[Tensor]] = [[]]
         self.made: list[list[Tensor]] = []
@@ -207,7 +204,7 @@ class TimedPass:
         staged.compute = self._compute
         self._begun = time.perf_counter()
         with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
-            loss = staged.run(lambda: task.loss(model, batch), 0, num, None)
+            loss = staged.run(lambda: staged.task.loss(staged.model, batch), 0, num, None)
         self.forward_s[-1] = time.perf_counter() - self._begun
         self.made.append([loss])
         grads = [torch.ones_like(loss)]
@@ -251,8 +248,7 @@ class TimedPass:
 
     def _backward(self, k: int, grads: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> list[Tensor]:
         given, floats = self.given[k], [t for t in self.made[k] if t.is_floating_point()]
-        pairs = [(t, grad) for t, grad in zip(floats, grads, strict=True) if t.requires_grad]
-        made, grads = [t for t, _ in pairs], [grad for _, grad in pairs]
+        made, grads = differentiable(zip(floats, grads, strict=True))
         begin = time.perf_counter()
         if not made or not self.split:
             back = full_backward(made, grads, given)

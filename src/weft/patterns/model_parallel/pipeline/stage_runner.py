@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_flatten, tree_map
+from torch.utils._pytree import tree_flatten, tree_map_only
 
 from weft.errors import TaskError
 from weft.patterns.training.activation_memory import local_tensor
@@ -56,7 +56,8 @@ class StagedModel:
         self.task, self.model, self.names = task, model, list(names)
         modules = dict(model.named_modules())
         self.blocks = [modules[name] for name in names]
-        self.begin, self.end = 0, len(self.blocks) + 1  # item range of the current stage
+        self.num_items = len(names) + 1
+        self.begin, self.end = 0, self.num_items  # item range of the current stage
         self.device = next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu"))
         self.given: Any = None  # output of the last block before the stage
         self.reached = 0  # number of completed items
@@ -111,10 +112,8 @@ class StagedModel:
         )
         if key not in self._block_results:
             with torch.no_grad():
-                self._block_results[key] = tree_map(
-                    lambda t: local_tensor(t) if isinstance(t, Tensor) else t, call(*args, **kwargs)
-                )
-        return tree_map(lambda t: torch.empty_like(t) if isinstance(t, Tensor) else t, self._block_results[key])
+                self._block_results[key] = tree_map_only(Tensor, local_tensor, call(*args, **kwargs))
+        return tree_map_only(Tensor, torch.empty_like, self._block_results[key])
 
     def run(self, code: Callable[[], Any], begin: int, end: int, given: Any) -> Any:
         """Run the items in ``range(begin, end)`` as one pipeline stage.
@@ -136,10 +135,10 @@ class StagedModel:
                 with discard_writes([place for place, last in self.running if last < begin]), BeforeStage(self):
                     made = code()
         except StageEnded as ended:
-            made = tree_map(lambda t: t.full_tensor() if isinstance(t, DTensor) else t, ended.made)
+            made = tree_map_only(DTensor, lambda t: t.full_tensor(), ended.made)
         finally:
             self.given = None
-            self.begin, self.end = 0, len(self.blocks) + 1
+            self.begin, self.end = 0, self.num_items
         return made
 
 
@@ -185,8 +184,8 @@ class BeforeStage(TorchFunctionMode):
         lasts = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)
         key = (func, spec, *(layout_of(t) if isinstance(t, Tensor) else repr(t) for t in leaves)) if lasts else None
         if key in known:
-            return tree_map(lambda t: t() if isinstance(t, MetaTensor) else t, known[key])
-        args, kwargs = tree_map(lambda t: to_meta(t) if isinstance(t, Tensor) else t, (args, kwargs))
+            return tree_map_only(MetaTensor, lambda t: t(), known[key])
+        args, kwargs = tree_map_only(Tensor, to_meta, (args, kwargs))
         try:
             made = func(*args, **kwargs) if func not in MOVES else moved(func, args, kwargs)
         except RuntimeError as error:
@@ -199,7 +198,7 @@ class BeforeStage(TorchFunctionMode):
             and type(made) in (Tensor, tuple, list)
             and all_plain(tree_flatten(made)[0])
         ):
-            known[key] = tree_map(lambda t: MetaTensor(*layout_of(t)) if isinstance(t, Tensor) else t, made)
+            known[key] = tree_map_only(Tensor, lambda t: MetaTensor(*layout_of(t)), made)
         return made
 
 
@@ -285,9 +284,11 @@ READS_METADATA = {
             "layout",
             "is_leaf",
             "is_nested",
+            "is_sparse",
+            "itemsize",
+            "nbytes",
         )
     ),
-    *(getattr(Tensor, name).__get__ for name in ("is_sparse", "itemsize", "nbytes")),
 }
 
 

@@ -17,11 +17,11 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_map_only
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
-from weft.patterns.model_parallel.pipeline.backward import full_backward, take_grad
+from weft.patterns.model_parallel.pipeline.backward import differentiable, full_backward, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
 from weft.patterns.training.precision import full_precision
 from weft.task import Task
@@ -179,12 +179,11 @@ class Wave:
 
 
 def backpropagate(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-    able = [(t, grad) for t, grad in pairs if t.requires_grad]
-    full_backward([t for t, _ in able], [grad for _, grad in able], [])
+    full_backward(*differentiable(pairs), [])
 
 
 def leaves_of(made: Any) -> Any:
-    return tree_map(lambda t: t.detach().requires_grad_(t.requires_grad) if isinstance(t, Tensor) else t, made)
+    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.requires_grad), made)
 
 
 def input_and_state(*args: Any, **kwargs: Any) -> tuple[Any, Any]:

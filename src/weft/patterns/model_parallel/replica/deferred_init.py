@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_flatten, tree_map, tree_map_only
+from torch.utils._pytree import tree_map_only
+
+from weft.patterns.model_parallel.pipeline.stage_runner import tensors_of
 
 META = torch.device("meta")
 LARGE_BYTES = 64 << 10  # smaller tensors are created immediately
@@ -66,7 +68,7 @@ class DeferredInit(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        given = [t for t in tree_flatten((args, kwargs))[0] if isinstance(t, Tensor)]
+        given = tensors_of((args, kwargs))
         if not any(t.is_meta for t in given):
             if given or "device" not in {a.name for a in func._schema.arguments}:
                 return func(*args, **kwargs)
@@ -90,10 +92,10 @@ class DeferredInit(TorchDispatchMode):
         return result
 
     def _note(self, func: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
-        reads = {self._known(t) for t in tree_flatten((args, kwargs))[0] if isinstance(t, Tensor) and t.is_meta}
+        reads = {self._known(t) for t in tensors_of((args, kwargs)) if t.is_meta}
         before = len(self._storages)
         writes = {self._key(t) for t, written in self._with_writes(func, args, kwargs) if written}
-        results = [t for t in tree_flatten(result)[0] if isinstance(t, Tensor)]
+        results = tensors_of(result)
         makes = tuple((k, self._spec_of(t)) for k, t in enumerate(results) if self._key(t) >= before)
         if not (makes or writes):
             return  # a view
@@ -113,7 +115,7 @@ class DeferredInit(TorchDispatchMode):
         for k, argument in enumerate(func._schema.arguments):
             value = args[k] if k < len(args) else kwargs.get(argument.name)
             written = argument.alias_info is not None and argument.alias_info.is_write
-            yield from ((t, written) for t in tree_flatten(value)[0] if isinstance(t, Tensor))
+            yield from ((t, written) for t in tensors_of(value))
 
     def _small(self, tensor: Tensor) -> Tensor:
         if tensor.nbytes >= LARGE_BYTES:
@@ -180,11 +182,9 @@ class DeferredInit(TorchDispatchMode):
 
 
 def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
-    def real(a: Any) -> Any:
-        return a.within(memory) if isinstance(a, TensorSpec) else a
 
-    args, kwargs = tree_map(real, (done.args, done.kwargs))
-    results = [t for t in tree_flatten(done.op(*args, **kwargs))[0] if isinstance(t, Tensor)]
+    args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
+    results = tensors_of(done.op(*args, **kwargs))
     for index, made in done.makes:
         result = results[index]
         if result.stride() != made.stride or result.storage_offset() != made.offset:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import copy
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,7 +25,7 @@ from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.patterns.model_parallel.tensor.parallelize import columns_of, parallelize_model, tensor_parallel_context
-from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs
+from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
@@ -193,14 +194,10 @@ def track_sharded_outputs(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
     """
     found: dict[str, None] = {}
 
-    def hook(name: str) -> Callable[[nn.Module, Any, Any], None]:
-        def note(module: nn.Module, args: Any, made: Any) -> None:
-            leaves = tree_flatten(made)[0]
-            if any(isinstance(t, DTensor) and not all(at.is_replicate() for at in t.placements) for t in leaves):
-                found[name] = None
-
-        return note
+    def hook(name: str, module: nn.Module, args: Any, output: Any) -> None:
+        if any(isinstance(t, DTensor) and is_sharded(t) for t in tree_flatten(output)[0]):
+            found[name] = None
 
     for name, block in blocks.items():
-        block.register_forward_hook(hook(name))
+        block.register_forward_hook(partial(hook, name))
     return found

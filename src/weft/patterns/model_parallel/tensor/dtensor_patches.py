@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.parallel.loss import customized_loss_ops
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_map, tree_map_only
 
 aten = torch.ops.aten
 HANDLERS: dict[Any, Any] = DTensor._op_dispatcher._custom_op_handlers
@@ -68,7 +68,7 @@ def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     given, mesh = args[0], args[0].device_mesh
     blank = torch.empty(given.shape, dtype=given.dtype, device=given.device)
     drawn = op(given.full_tensor() if op in BY_VALUES else blank, *map(_whole, args[1:]), **kwargs)
-    whole = DTensor.from_local(drawn, mesh, [Replicate()] * mesh.ndim, run_check=False)
+    whole = _replicated(drawn, mesh)
     if drawn.shape != given.shape:
         return whole
     if not op._schema.is_mutable:
@@ -77,6 +77,10 @@ def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         raise RuntimeError(f"{op} cannot write random numbers in place to a tensor that has not been all-reduced yet")
     given.to_local().copy_(whole.redistribute(mesh, given.placements).to_local())
     return given
+
+
+def _replicated(tensor: Tensor, mesh: Any) -> DTensor:
+    return DTensor.from_local(tensor, mesh, [Replicate()] * mesh.ndim, run_check=False)
 
 
 def _whole(value: Any) -> Any:
@@ -107,7 +111,7 @@ def _fused_dropout(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> An
     mesh = given.device_mesh
     _, mask = op(torch.empty_strided(given.shape, given.stride(), dtype=given.dtype, device=given.device), p, train)
     placements = [Replicate() if at.is_partial() else at for at in given.placements]
-    mask = DTensor.from_local(mask, mesh, [Replicate()] * mesh.ndim, run_check=False).redistribute(mesh, placements)
+    mask = _replicated(mask, mesh).redistribute(mesh, placements)
     return given * mask * (1 / (1 - p) if train is not False and p < 1 else 1.0), mask
 
 
@@ -222,10 +226,7 @@ def _on_full_tensors(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     """Run the operation on full tensors on every worker."""
     mesh = next(t for t in args if isinstance(t, DTensor)).device_mesh
     made = op(*tree_map(_whole, args), **tree_map(_whole, kwargs))
-    everywhere = [Replicate()] * mesh.ndim
-    return tree_map(
-        lambda t: DTensor.from_local(t, mesh, everywhere, run_check=False) if isinstance(t, Tensor) else t, made
-    )
+    return tree_map_only(Tensor, lambda t: _replicated(t, mesh), made)
 
 
 # PyTorch assumes that an image is sharded along its last dimension, and exchanges halos.

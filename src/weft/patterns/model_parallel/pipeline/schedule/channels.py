@@ -6,8 +6,7 @@ untimed execution is enough to find out. A channel carries messages in order, in
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, deque
 from typing import NamedTuple
 
 from weft.errors import ConfigError
@@ -22,21 +21,6 @@ class Transfer(NamedTuple):
     receiver: int
 
 
-class Arrivals(NamedTuple):
-    """How many messages the receiver of a channel must be able to buffer.
-
-    Attributes:
-        messages: The number of messages per step.
-        overtaken: The peak number of messages that are buffered because they arrive before the one needed next.
-        held: The peak number of delivered but unused messages, if sends never block and the receiver is as slow as
-            possible.
-    """
-
-    messages: int
-    overtaken: int
-    held: int
-
-
 def validate(program: Program) -> None:
     """Raise ConfigError if the program is incomplete, has actions out of order, or would deadlock.
 
@@ -45,10 +29,14 @@ def validate(program: Program) -> None:
     pass.
     """
     _check_counts(program)
-    run = _Run(program)
-    run.advance()
-    if not run.ended:
-        waiting = "; ".join(f"rank {rank} {what}" for rank, what in run.waits())
+    blocked = []
+    for rank, remaining in enumerate(_execute(program)[1]):
+        if remaining:
+            stage, kind, microbatch = remaining[0]
+            awaited = f"{stage - 1}F" if kind == "F" else f"{stage + 1}B or I"
+            blocked.append(f"rank {rank} waits before {remaining[0]} for {awaited} of micro-batch {microbatch}")
+    if blocked:
+        waiting = "; ".join(blocked)
         raise ConfigError(
             f"Schedule {program.schedule} deadlocks: {waiting}. Move the awaited actions earlier in their rank's list."
         )
@@ -75,7 +63,7 @@ def issue_order(program: Program, rank: int) -> list[Action | Transfer]:
     free = [0] * program.ranks
     ready: dict[Input | None, int] = {}
     timed: list[tuple[tuple[int, int, int], Action | Transfer]] = []
-    for action in _Run(program).advance():
+    for action in _execute(program)[0]:
         at, given, channel = program.placement[action.stage], program.produces(action), program.sends(action)
         start = max(free[at], ready.get(program.needs(action), 0))
         free[at] = start + (2 if action.kind == "B" else 1)
@@ -86,16 +74,6 @@ def issue_order(program: Program, rank: int) -> list[Action | Transfer]:
             if channel is not None and rank in channel:
                 timed.append(((free[at], 0, at), Transfer(given, *channel)))
     return [what for _, what in sorted(timed, key=lambda each: each[0])]
-
-
-def arrivals(program: Program) -> dict[Channel, Arrivals]:
-    held: Counter[Channel] = Counter()
-    for receiver in range(program.ranks):
-        held.update(_most_held(program, receiver))
-    return {
-        channel: Arrivals(len(sent), _most_overtaken(program, channel, sent), held[channel])
-        for channel, sent in channel_order(program).items()
-    }
 
 
 def in_flight(program: Program) -> tuple[int, ...]:
@@ -112,60 +90,26 @@ def in_flight(program: Program) -> tuple[int, ...]:
     return tuple(most[stage] for stage in range(program.stages))
 
 
-class _Run:
-    """An untimed execution of a pipeline program, in which each rank advances until it has to wait for an input."""
-
-    def __init__(self, program: Program) -> None:
-        self.program = program
-        self.position = [0] * program.ranks
-        self.available: set[Input] = set()
-        self._waiting: dict[Input, int] = {}  # the rank that is blocked on each input
-
-    @property
-    def ended(self) -> bool:
-        return all(at == len(row) for at, row in zip(self.position, self.program.actions))
-
-    def advance(self, but: int | None = None) -> list[Action]:
-        """Advance the ranks until they block or finish, and return the actions that ran.
-
-        Args:
-            but: A rank that is not advanced.
-        """
-        done: list[Action] = []
-        ready = [rank for rank in range(self.program.ranks) if rank != but]
-        while ready:
-            rank = ready.pop()
-            while (action := self.next_of(rank)) is not None:
-                needed = self.program.needs(action)
-                if needed is not None and needed not in self.available:
-                    self._waiting[needed] = rank
-                    break
-                given = self.step(rank)
-                done.append(action)
-                if given in self._waiting:
-                    ready.append(self._waiting.pop(given))
-        return done
-
-    def step(self, rank: int) -> Input | None:
-        """Run the next action of ``rank``, and return the ``Input`` that this provides to another stage, if any."""
-        given = self.program.produces(self.program.actions[rank][self.position[rank]])
-        self.position[rank] += 1
-        if given is not None:
-            self.available.add(given)
-        return given
-
-    def next_of(self, rank: int) -> Action | None:
-        row = self.program.actions[rank]
-        return row[self.position[rank]] if self.position[rank] < len(row) else None
-
-    def waits(self) -> Iterator[tuple[int, str]]:
-        for rank in range(self.program.ranks):
-            action = self.next_of(rank)
-            if action is not None:
-                before = self.program.needs(action)
-                assert before is not None
-                what = f"{before.stage - 1}F" if before.forward else f"{before.stage + 1}B or I"
-                yield rank, f"waits before {action} for {what} of micro-batch {before.microbatch}"
+def _execute(program: Program) -> tuple[list[Action], list[deque[Action]]]:
+    """Advance the ranks without timing until they block or finish. Return what ran, and what remains on each rank."""
+    done: list[Action] = []
+    remaining = [deque(row) for row in program.actions]
+    available: set[Input | None] = {None}
+    waiting: dict[Input | None, int] = {}  # the rank that is blocked on each input
+    ready = list(range(program.ranks))
+    while ready:
+        rank = ready.pop()
+        while remaining[rank]:
+            needed = program.needs(remaining[rank][0])
+            if needed not in available:
+                waiting[needed] = rank
+                break
+            done.append(remaining[rank].popleft())
+            produced = program.produces(done[-1])
+            available.add(produced)
+            if produced in waiting:
+                ready.append(waiting.pop(produced))
+    return done, remaining
 
 
 def _check_counts(program: Program) -> None:
@@ -206,44 +150,3 @@ def _check_counts(program: Program) -> None:
                     f"{', '.join(kinds) or 'nothing'} for micro-batch {m}. It needs a forward pass (F) and either a "
                     "full backward pass (B) or a split one (I and W)."
                 )
-
-
-def _most_held(program: Program, receiver: int) -> Counter[Channel]:
-    """Return the peak backlog of each channel into ``receiver``, if all other ranks run as far ahead as they can."""
-    run = _Run(program)
-    now: Counter[Channel] = Counter()
-    most: Counter[Channel] = Counter()
-    while True:
-        for action in run.advance(but=receiver):
-            channel = program.sends(action)
-            if channel is not None and channel[1] == receiver:
-                now[channel] += 1
-                most[channel] = max(most[channel], now[channel])
-        taken = run.next_of(receiver)
-        if taken is None:
-            return most
-        needed = program.needs(taken)
-        if needed is not None:
-            assert needed in run.available, "validate the program first"
-            source = program.placement[needed.stage - 1 if needed.forward else needed.stage + 1]
-            if source != receiver:
-                now[source, receiver] -= 1
-        run.step(receiver)
-
-
-def _most_overtaken(program: Program, channel: Channel, sent: list[Action]) -> int:
-    arriving = iter(sent)
-    kept: set[Input] = set()
-    most = 0
-    coming = {program.produces(action) for action in sent}
-    for action in program.actions[channel[1]]:
-        needed = program.needs(action)
-        if needed is None or needed not in coming:
-            continue
-        while needed not in kept:
-            given = program.produces(next(arriving))
-            assert given is not None
-            kept.add(given)
-        kept.remove(needed)
-        most = max(most, len(kept))
-    return most

@@ -357,7 +357,7 @@ class Schedule:
         Raise ConfigError if the schedule does not support that number.
         """
         per_rank = asked or self.least_stages
-        if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
+        if not self.takes(per_rank):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
             remedy = (
                 f"Change the number of stages, or choose {_or(others)}"
@@ -369,10 +369,6 @@ class Schedule:
 
     def takes(self, per_rank: int) -> bool:
         return per_rank >= self.least_stages and (not self.most_stages or per_rank <= self.most_stages)
-
-    def min_microbatches(self, ranks: int) -> int:
-        """Return the smallest number of micro-batches that keeps all ranks busy in the steady state."""
-        return max(ranks, self.whole(ranks, 1))
 
     @cached_property
     def stage_count_text(self) -> str:

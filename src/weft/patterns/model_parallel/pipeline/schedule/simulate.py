@@ -113,7 +113,7 @@ def costs_by_chunk(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
 def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()) -> tuple[float, ...]:
     """Return the peak activation memory of each rank, in bytes.
 
-    Messages that were received but not yet used are not counted (see ``channels.arrivals``).
+    Messages that were received but not yet used are not counted.
     """
     peaks, chunked = [], costs_by_chunk(program, costs)
     for row in program.actions:
