@@ -130,7 +130,10 @@ def _reply(message: Message, context: Context) -> Message:
 
         # Flower starts a new process for each message, so the site accepts the offer again each time.
         file = SiteFile.read(path)
-        with contextlib.chdir(path.absolute().parent), contextlib.closing(Site(file, log.info)) as site:
+        with (
+            contextlib.chdir(path.absolute().parent),
+            contextlib.closing(Site(file, log.info)) as site,
+        ):
             try:
                 site.accept(offer)
             except Exception:
@@ -166,7 +169,14 @@ def _warn(text: str) -> None:
 class _Server:
     """Runs a federation's rounds, with Flower's grid as the transport."""
 
-    def __init__(self, task: Task, pattern: Federated, settings: _Settings, grid: Grid, run: str) -> None:
+    def __init__(
+        self,
+        task: Task,
+        pattern: Federated,
+        settings: _Settings,
+        grid: Grid,
+        run: str,
+    ) -> None:
         self.settings = settings
         self.grid = grid
         self.federation = Federation(
@@ -260,7 +270,8 @@ class _Server:
             # Keep waiting only if enough sites can still connect.
             if len(self._present()) >= needed:
                 return True
-            possible = ({*federation.names} - {*self.rejected.values()} | {*self.nodes}) - federation.out_of_budget
+            possible = {*federation.names} - {*self.rejected.values()} | {*self.nodes}
+            possible -= federation.out_of_budget
             if len(possible) < needed or time.monotonic() > deadline:
                 return False
             time.sleep(POLL_S)

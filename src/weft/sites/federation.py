@@ -134,7 +134,7 @@ class Federation:
     def _make_server(self, running: Sequence[str]) -> FederatedServer:
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if name in running}
         download = make_compression(self.pattern.compress_values, self.params, (), self.offer.seed)
-        num_kept = self.pattern.drawn(len(self.names)) if self.pattern.combine.robust else 0
+        num_kept = self.pattern.clients_per_round(len(self.names)) if self.pattern.combine.robust else 0
         return FederatedServer(self.pattern, GlobalModel(self.params, buffers, self.optimizer, download), num_kept)
 
     @torch.no_grad()
@@ -148,7 +148,7 @@ class Federation:
         """
         server, invited = self.server, self._invite(present)
         asked = [name for name in invited if name in present]
-        weights = {name: self.sites[name].examples if self.pattern.counts == "examples" else 1 for name in asked}
+        weights = {name: self.sites[name].examples if self.pattern.weighting == "examples" else 1 for name in asked}
         total = len(self.names) if self.pattern.privacy.level == "client" else sum(weights.values())
         shares = {self.names.index(name): weight / total for name, weight in weights.items()}
         server.start_round(self.round, Round(list(shares)), ClientWeights(shares, shares))

@@ -25,7 +25,7 @@ class Stopped(Exception):
 
 
 @dataclass(eq=False)
-class Session:
+class SiteConnection:
     """One connection of a site. ``outbox`` holds (ticket, request). The ticket is None for the last message."""
 
     name: str
@@ -47,11 +47,11 @@ class Hub:
     ) -> None:
         self.federation, self.timeout_s, self.emit, self.should_stop = federation, timeout_s, emit, should_stop
         self.roster = dict(federation.roster)
-        self.sessions: dict[str, Session] = {}  # of the admitted sites
+        self.sessions: dict[str, SiteConnection] = {}  # of the admitted sites
         self.bytes_sent = 0
         self._limit = size_limit(federation.offer)
         #: (session, ticket, answer). The answer is a text if it was invalid, and None if the session has ended.
-        self._inbox = queue.SimpleQueue[tuple[Session, object, Answer | str | None]]()
+        self._inbox = queue.SimpleQueue[tuple[SiteConnection, object, Answer | str | None]]()
         self._requests: dict[str, Request] = {}  # those that await an answer
         self._answers: dict[str, Answer] = {}
         self._ticket, self._shown = object(), object()
@@ -67,7 +67,7 @@ class Hub:
         if call.is_check:
             yield encode(self.federation.offer)
             return
-        session, ticket, limit = Session(known[0].name, call), object(), SMALL_BYTES
+        session, ticket, limit = SiteConnection(known[0].name, call), object(), SMALL_BYTES
         request: Request = self.federation.offer
         try:
             while True:
@@ -87,7 +87,7 @@ class Hub:
         finally:
             self._inbox.put((session, None, None))
 
-    def _next_request(self, session: Session) -> tuple[object, Request]:
+    def _next_request(self, session: SiteConnection) -> tuple[object, Request]:
         while session.call.is_open():
             try:
                 return session.outbox.get(timeout=POLL_S)
@@ -162,7 +162,7 @@ class Hub:
         except queue.Empty:
             pass
 
-    def _handle(self, session: Session, ticket: object, answer: Answer | str | None) -> None:
+    def _handle(self, session: SiteConnection, ticket: object, answer: Answer | str | None) -> None:
         name, is_current = session.name, self.sessions.get(session.name) is session
         if answer is None:
             if is_current:
@@ -180,7 +180,7 @@ class Hub:
             else:
                 self._answers[name] = answer
 
-    def _admit(self, session: Session, answer: Answer | str) -> None:
+    def _admit(self, session: SiteConnection, answer: Answer | str) -> None:
         name = session.name
         if name not in self.roster:  # it was removed while the site checked the offer
             why = NOT_LISTED
@@ -197,7 +197,7 @@ class Hub:
         self.emit("site", text=f"site {name} connected")
         self._dispatch(session)
 
-    def _dispatch(self, session: Session) -> None:
+    def _dispatch(self, session: SiteConnection) -> None:
         """Send a site its pending request, unless it is still busy with an earlier one."""
         if session.ticket is None and session.name in self._requests:
             session.ticket = self._ticket

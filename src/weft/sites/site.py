@@ -48,15 +48,15 @@ class Site:
     Paths in ``file`` are relative to the working directory. Call ``close`` to unlock the site's state folder.
 
     Args:
-        say: Shows a line to the site's operator.
+        log: Shows a line to the site's operator.
 
     Attributes:
         failure: The error for which the site cannot continue, if any. Raise it after sending the answer.
     """
 
-    def __init__(self, file: SiteFile, say: Callable[[str], None]) -> None:
+    def __init__(self, file: SiteFile, log: Callable[[str], None]) -> None:
         torch.set_num_threads(file.threads)
-        self.file, self.say, self.ref = file, say, make_task_ref(file.task, file.task_options)
+        self.file, self.log, self.ref = file, log, make_task_ref(file.task, file.task_options)
         task, (train, _) = load_private_task(self.ref, 0, file)
         self.task_name, self.examples, self.default_batch = describe_task(task), len(train), task.defaults.batch
         if file.budget is not None:
@@ -79,7 +79,7 @@ class Site:
         try:
             body = self._handle(request)
         except (OutOfBudget, ProtocolViolation) as error:
-            self.say(f"declined: {error.message}")
+            self.log(f"declined: {error.message}")
             body = Declined(error.message, isinstance(error, OutOfBudget))
         except Exception as error:
             self.failure = error
@@ -130,7 +130,7 @@ class Site:
             raise Refused(why)
         trainer = SiteTrainer(self.file, self.ref, pattern, offer)
         for warning in trainer.facts.warnings:
-            self.say(f"warning: {warning}")
+            self.log(f"warning: {warning}")
         if trainer.mechanism is not None and (budget := self.file.budget) is not None:
             earlier = self._all_runs() - self.state.ledger.history(offer.run)
             if not budget.allows(earlier, trainer.mechanism, pattern.rounds * trainer.steps):
@@ -167,7 +167,7 @@ class Site:
         )
         digest, last = hashlib.sha256(messages.encode(same)).digest(), self.state.last_reply
         if last is not None and last.request == digest and last.update.tensors:
-            self.say(f"round {self._round}: sending the stored update again")
+            self.log(f"round {self._round}: sending the stored update again")
             return last.update
         if trainer.mechanism is not None:
             self._charge(trainer, trainer.mechanism)
@@ -175,7 +175,7 @@ class Site:
         update, residuals = trainer.train(request, last.residuals if last and last.run == feedback else b"")
         self.state.store(StoredReply(feedback, digest, update, residuals))
         spent = f", epsilon {self.epsilon():.3f}" * (trainer.mechanism is not None)
-        self.say(f"round {self._round} of {trainer.pattern.rounds}: trained for {trainer.steps} steps{spent}")
+        self.log(f"round {self._round} of {trainer.pattern.rounds}: trained for {trainer.steps} steps{spent}")
         return update
 
     def _charge(self, trainer: SiteTrainer, mechanism: Mechanism) -> None:
@@ -209,7 +209,7 @@ class Site:
         self._unknown = {*cohort.sites} - known.keys()  # harmless as long as they are absent
         nobody = ec.generate_private_key(ec.SECP256R1()).public_key()
         roster = {fingerprint: known.get(fingerprint, nobody) for fingerprint in cohort.sites}
-        weight = trainer.examples if pattern.counts == "examples" else 1
+        weight = trainer.examples if pattern.weighting == "examples" else 1
         is_complete = me in roster and len(roster) == pattern.invited(trainer.offer.sites) >= MIN_SECURE_CLIENTS
         if not (
             is_complete and cohort.total >= weight and cohort.unit > 0 and {*trainer.withheld} <= {*cohort.withheld}
@@ -229,7 +229,7 @@ class Site:
             try:
                 return updates.encode(reply, weight / cohort.total)
             except Overflow as error:
-                self.say(error.message)
+                self.log(error.message)
                 raise ProtocolViolation("The update would overflow secure aggregation. Raise secure.range.") from error
 
         return SecureClient(me, identity.key, updates.terms(roster, agreed_in(trainer.offer, request)), vector)

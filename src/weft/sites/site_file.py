@@ -128,7 +128,7 @@ class SiteFile:
                 f"The site demands secure aggregation over at least {self.secure_threshold} sites. Start the server "
                 f"with -o secure=true -o secure.threshold={self.secure_threshold} or more."
             )
-        if options.privacy.level == "client" and options.drawn(sites) < sites:
+        if options.privacy.level == "client" and options.clients_per_round(sites) < sites:
             return (
                 "The site demands secure aggregation, but with privacy=client and sampling, its update could be the "
                 "only one in a sum. Start the server without the `sample` option."

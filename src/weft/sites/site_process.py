@@ -65,12 +65,12 @@ class Dialer:
 
 
 @contextlib.contextmanager
-def opened(path: Path, say: Say) -> Iterator[tuple[Site, Dialer]]:
+def opened(path: Path, log: Say) -> Iterator[tuple[Site, Dialer]]:
     """Load the site's file, keys and data. Relative paths are resolved against the folder of the file."""
     file = SiteFile.read(path)
     with contextlib.chdir(path.absolute().parent), task_errors():
         dialer = Dialer(file, path.name)
-        with contextlib.closing(Site(file, say)) as site:
+        with contextlib.closing(Site(file, log)) as site:
             yield site, dialer
 
 
@@ -86,10 +86,10 @@ def task_errors() -> Iterator[None]:
         raise TaskError(f"The task failed:\n{for_user(traceback.format_exc()).rstrip()}") from error
 
 
-def run_site(path: Path, say: Say) -> None:
+def run_site(path: Path, log: Say) -> None:
     """Take part in the server's run until it ends, and reconnect whenever the connection is lost."""
-    with opened(path, say) as (site, dialer):
-        say(
+    with opened(path, log) as (site, dialer):
+        log(
             f"site {dialer.identity.party.name} has {site.examples:,} training examples, and connects to "
             f"{site.file.server}"
         )
@@ -98,7 +98,7 @@ def run_site(path: Path, say: Say) -> None:
             try:
                 with dialer.connect() as connection:
                     _take_part(site, connection)
-                say(f"the run has ended. The log of what was sent is in {site.state.folder.absolute()}")
+                log(f"the run has ended. The log of what was sent is in {site.state.folder.absolute()}")
                 return
             except Unreachable as error:
                 problem = dialer.explain(error)
@@ -108,9 +108,9 @@ def run_site(path: Path, say: Say) -> None:
                 if rejections == REJECTIONS or time.monotonic() - lost_at > site.file.wait_s:
                     raise problem from None
                 if not rejections and problem.message != shown:
-                    say(f"{(shown := problem.message)} Trying again for up to {site.file.wait_s:g} s.")
+                    log(f"{(shown := problem.message)} Trying again for up to {site.file.wait_s:g} s.")
             except PeerLost as error:
-                say(f"lost the connection ({error.message}). Reconnecting.")
+                log(f"lost the connection ({error.message}). Reconnecting.")
                 lost_at, pause_s, rejections, shown = time.monotonic(), RETRY_S[0], 0, ""
             time.sleep(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S[1])
@@ -125,7 +125,7 @@ def _take_part(site: Site, connection: Connection) -> None:
             raise site.failure
         if isinstance(request, Offer):
             limit = messages.size_limit(request)
-            site.say(f"joined run {request.run}")
+            site.log(f"joined run {request.run}")
 
 
 def _receive(connection: Connection, limit: int) -> Request:
@@ -141,15 +141,15 @@ def _receive(connection: Connection, limit: int) -> Request:
     return request
 
 
-def check_site(path: Path, say: Say) -> None:
+def check_site(path: Path, log: Say) -> None:
     """Test the keys, the data, the connection and one local round. Nothing is sent, and no privacy is spent."""
-    with opened(path, say) as (site, dialer):
+    with opened(path, log) as (site, dialer):
         own = dialer.identity.party
-        say(
+        log(
             f"keys        ok: {own.name}, fingerprint {own.fingerprint[:16]}, valid until "
             f"{own.certificate.not_valid_after_utc:%Y-%m-%d}"
         )
-        say(f"data        ok: {site.examples:,} training examples for {site.task_name}")
+        log(f"data        ok: {site.examples:,} training examples for {site.task_name}")
         problem: WeftError | None = None
         try:
             with dialer.connect(is_check=True) as connection:
@@ -158,7 +158,7 @@ def check_site(path: Path, say: Say) -> None:
             problem, offer = dialer.explain(Unreachable(error.message)), _own_offer(site)
         if not isinstance(offer, Offer):
             raise Refused("The server did not begin with an offer.")
-        say(
+        log(
             "connection  FAILED, so the local round uses default settings"
             if problem
             else f"connection  ok: {site.file.server}"
@@ -166,15 +166,15 @@ def check_site(path: Path, say: Say) -> None:
         ready, trainer = site.accept(offer), site.trainer
         assert trainer is not None
         if not problem:
-            say(f"rules       ok: {trainer.pattern.rounds} rounds of {trainer.pattern.algorithm}")
+            log(f"rules       ok: {trainer.pattern.rounds} rounds of {trainer.pattern.algorithm}")
         begun, model = time.monotonic(), trainer.global_model
         trainer.receive(pack({**model.named, **model.running}))
         update, _ = trainer.train(Train(0, [{} for _ in trainer.training.optimizer.param_groups], b"", 0, 0), b"")
         if not update.tensors:
             raise TaskError("Training diverged in the local round. Check the data for missing values.")
-        say(f"local round ok: {time.monotonic() - begun:.2g} s, an update of {len(update.tensors):,} bytes")
-        say(f"withheld    {', '.join(ready.withheld) or 'no tensors'}")
-        say(
+        log(f"local round ok: {time.monotonic() - begun:.2g} s, an update of {len(update.tensors):,} bytes")
+        log(f"withheld    {', '.join(ready.withheld) or 'no tensors'}")
+        log(
             "shared      "
             f"{', '.join([*trainer.evaluate().values, *[messages.TRAIN_LOSS] * ready.shares_loss]) or 'no metrics'}"
         )

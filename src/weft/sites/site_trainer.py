@@ -17,14 +17,14 @@ from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
 from weft.patterns.federated.client.dp_sgd import with_dp_sgd
-from weft.patterns.federated.client.local_training import LocalTraining
-from weft.patterns.federated.client.upload import Upload
+from weft.patterns.federated.client.local_training import ClientTrainer
+from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import example_rate
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.batches import BatchLoader, check_map_style
 from weft.patterns.training.data_feed import as_indexable
@@ -103,10 +103,10 @@ class SiteTrainer:
         buffers = {n: buffer for n, buffer in self.model.named_buffers() if n in running}
         self.global_model = GlobalModel(self.params, buffers, optimizer, download)
         compression = make_compression(pattern.compress, self.params, self.withheld, offer.seed, pattern.rounds)
-        self.upload = Upload(
+        self.upload = UploadChain(
             pattern.privacy, compression, lambda updates, _: self.zero_withheld(updates, self.withheld)
         )
-        self.training = LocalTraining(
+        self.training = ClientTrainer(
             task=task,
             model=self.model,
             global_model=self.global_model,
@@ -198,7 +198,7 @@ class SiteTrainer:
         client = Client(number, self.first + np.arange(self.examples), self.training, self.upload)
         own = options_of(self.training.optimizer)
         options = [_merged(mine, theirs) for mine, theirs in zip(own, request.options, strict=True)]
-        sent = client.reply(Request(request.round, self.steps, options, self.pattern.prox))
+        sent = client.reply(RoundRequest(request.round, self.steps, options, self.pattern.prox))
         if not sent.clients:
             return Update(request.round), residuals
         named = {name: update[0] for name, update in zip(self.params, sent.updates, strict=True)}

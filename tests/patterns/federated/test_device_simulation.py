@@ -62,10 +62,10 @@ def test_a_deadline_ends_a_round_with_those_that_are_there() -> None:
 
 @pytest.mark.full
 @given(st.integers(0, 99), st.integers(1, 20), st.integers(1, 30), st.floats(0, 0.5), st.floats(0.1, 1), st.booleans())
-def test_nobody_waits(seed: int, needed: int, under_way: int, leaves: float, available: float, limit: bool) -> None:
+def test_nobody_waits(seed: int, needed: int, concurrency: int, leaves: float, available: float, limit: bool) -> None:
     """By the moments at which clients begin and end: so many are under way, with the parameters of then."""
     devices = Devices("phones", example_s=1, spread=1.0, available=available, leaves=leaves, deadline_s=100.0 * limit)
-    fleet = Fleet(devices, list(range(1, 31)), 1000, needed, seed, under_way)
+    fleet = Fleet(devices, list(range(1, 31)), 1000, needed, seed, concurrency)
     rounds = list(islice(fleet.rounds(), 30))
     assert rounds == list(islice(fleet.rounds(), 30))
     ends = [one.begun + one.seconds for one in rounds]
@@ -78,7 +78,7 @@ def test_nobody_waits(seed: int, needed: int, under_way: int, leaves: float, ava
             earliest, latest = rounds[version].begun, ends[version]
             assert one.begun - latest - 1e-6 <= fleet.takes[client] <= ends[k] - earliest + 1e-6
         assert all(version in earlier.needed for version in one.begins for earlier in rounds[version:k])
-        assert len(one.needed) <= under_way
+        assert len(one.needed) <= concurrency
 
 
 def test_who_is_slow_is_late_and_does_not_hold_others() -> None:
@@ -106,8 +106,8 @@ def test_devices_that_never_come_in_time_are_not_waited_for_without_end(tmp_path
 
 def test_a_trace_may_begin_on_another_day(tmp_path: Path) -> None:
     (trace := tmp_path / "trace.csv").write_text("client,from,to\n0,30,40\n1,30,40\n")
-    for under_way in (0, 2):
-        fleet = Fleet(Devices("phones", example_s=1.0, trace=str(trace)), [1, 1], 0, 2, 0, under_way)
+    for concurrency in (0, 2):
+        fleet = Fleet(Devices("phones", example_s=1.0, trace=str(trace)), [1, 1], 0, 2, 0, concurrency)
         assert 29.9 * HOUR_S < next(fleet.rounds()).seconds < 31 * HOUR_S
 
 

@@ -16,11 +16,11 @@ from torch import nn
 
 from weft import Privacy
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, fastest_method
-from weft.patterns.federated.client.dp_sgd import PrivateTraining
-from weft.patterns.federated.client.upload import Upload
+from weft.patterns.federated.client.dp_sgd import PrivateTrainer
+from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
@@ -70,7 +70,7 @@ def test_one_client_changes_the_sum_by_at_most_the_clip(clients, clip, scale, dt
 
     def total(count):
         trained = ClientUpdates(range(count), [1.0] * count, [u[:count].clone() for u in updates], [7.0] * count)
-        sent = Upload(Privacy("client", clip=clip), None).send(trained, 0)
+        sent = UploadChain(Privacy("client", clip=clip), None).send(trained, 0)
         assert {*sent.losses} <= {0.0}
         assert {*sent.weights} <= {1.0}
         return flat(update.double().sum(0) for update in sent.updates)
@@ -85,7 +85,7 @@ def test_steps_equal_those_of_opacus_with_the_same_samples_and_noise(method, mon
     theirs, task, key, steps = opacus.GradSampleModule(copy.deepcopy(model)), Regression(), bytes(32), 3
     params = dict(model.named_parameters())
     optimizer = task.optimizer(params.values())
-    PrivateTraining(
+    PrivateTrainer(
         task=task,
         model=model,
         global_model=GlobalModel(params, {}, optimizer),
@@ -98,7 +98,7 @@ def test_steps_equal_those_of_opacus_with_the_same_samples_and_noise(method, mon
         gradients=ClippedGradients(task, model, load, 0.7, method),
         mechanism_of=lambda client: Mechanism(0.5, 1.3),
         stream=RandomStream(key),
-    ).train(0, np.arange(12), Request(0, steps, options_of(optimizer)))
+    ).train(0, np.arange(12), RoundRequest(0, steps, options_of(optimizer)))
 
     stream = RandomStream(key)
     monkeypatch.setattr(

@@ -128,8 +128,8 @@ def test_workers_that_share_cores_take_longer() -> None:
     for part in ("computing", "optimizer"):
         assert shared[part] == pytest.approx(4 * alone[part])
     assert shared["exchanging"] == pytest.approx(alone["exchanging"] + 3 * SHARDING_S)
-    apart = predicted(Sharded(), 4, facts_of(cores=1.0, per_host=1, between_hosts=True)).seconds
-    assert apart["computing"] == pytest.approx(alone["computing"])
+    disjoint = predicted(Sharded(), 4, facts_of(cores=1.0, per_host=1, between_hosts=True)).seconds
+    assert disjoint["computing"] == pytest.approx(alone["computing"])
 
 
 def test_tensor_within_hosts_does_not_go_by_the_link_between_them() -> None:

@@ -64,7 +64,7 @@ def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec
         numbers.copy_(torch.randn(len(numbers), dtype=torch.float64))
         if batch % 3 == 1:  # lost on its way, and made again
             sender.pack(memory, batch, 0, feedback=True)
-            sender.take_back()
+            sender.rollback()
         receiver.unpack(sender.pack(memory, batch, 0, feedback=True), found, batch, 0)
         total += numbers
         came += flat.parameters(found)[0]

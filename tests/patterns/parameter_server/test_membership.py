@@ -15,9 +15,9 @@ from weft.patterns.parameter_server.membership import CopyState, ServerStatus, V
 SERVERS = st.integers(2, 5)
 
 
-def told_by(view: View, member: int, version: int, joined: set[int], batch: int = 7) -> ServerStatus:
+def told_by(view: View, member: int, version: int, pending: set[int], batch: int = 7) -> ServerStatus:
     copies = [
-        CopyState(s, version, version + 1 if s in joined else -1, 1.0, batch if s in joined else -1)
+        CopyState(s, version, version + 1 if s in pending else -1, 1.0, batch if s in pending else -1)
         for s in view.held_by(member)
     ]
     return ServerStatus(view.epoch, version, copies, version, [])
@@ -62,8 +62,8 @@ def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: i
     lacking = data.draw(st.sets(st.sampled_from(copies)))
     told = {}
     for m in left:
-        joined = {s for s, who in copies if who == m} - {s for s, who in lacking if who == m}
-        told[m] = told_by(view, m, 3, joined)
+        pending = {s for s, who in copies if who == m} - {s for s, who in lacking if who == m}
+        told[m] = told_by(view, m, 3, pending)
     applied = not lacking and data.draw(st.booleans())
     if applied:  # somebody was told to already
         some = data.draw(st.sampled_from(sorted(left)))
@@ -119,10 +119,10 @@ def test_who_hears_the_lead_follows_nobody_else() -> None:
     assert voter.grants(1, 4, view, lambda member: member != 3)
     assert not voter.is_free
     assert not voter.grants(1, 3, view, lambda _: True), "once an epoch"
-    newer = View(2, 4, view.chains, view.since)
+    newer = View(2, 4, view.chains, view.added_in)
     assert voter.grants(3, 4, newer, lambda _: True), "it leads what this one has not heard of"
     assert not voter.adopts(newer), "an earlier one than was promised"
-    assert voter.adopts(View(3, 4, view.chains, view.since))
+    assert voter.adopts(View(3, 4, view.chains, view.added_in))
     assert voter.is_free
 
 
@@ -131,7 +131,7 @@ def test_one_in_whose_place_is_another_leads_no_more() -> None:
     voter = Voter(view)
     voter.replaced.add(3)
     assert voter.grants(1, 4, view, lambda _: True)
-    assert voter.adopts(View(1, 3, view.chains, view.since))
+    assert voter.adopts(View(1, 3, view.chains, view.added_in))
     assert not voter.grants(2, 4, voter.view, lambda _: True), "the new one leads"
 
 

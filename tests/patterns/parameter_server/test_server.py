@@ -42,27 +42,27 @@ def message(dice: random.Random) -> Any:
             m.Ask(epoch, done),
             m.Ask(epoch, None, number(dice), number(dice)),
             m.Pull(epoch, shard, number(dice), number(dice)),
-            m.Look(epoch, shard, number(dice), number(dice), number(dice)),
+            m.PullRows(epoch, shard, number(dice), number(dice), number(dice)),
             m.Push(epoch, 0, 0, dice.randrange(3), 0, 1.0, [], [dice.randrange(13)]),
             m.Push(epoch, shard, number(dice), number(dice), number(dice), real, numbers(dice), numbers(dice)),
-            m.Copy(epoch, shard, number(dice), number(dice), real, numbers(dice), [dice.randrange(13)]),
+            m.ForwardUpdate(epoch, shard, number(dice), number(dice), real, numbers(dice), [dice.randrange(13)]),
             m.State(
                 epoch, shard, number(dice), b"{}", [("x", numbers(dice), dice.choice(["float32", "nonsense", "nn"]))]
             ),
-            m.Joined(epoch, shard, number(dice), real),
+            m.UpdateReplicated(epoch, shard, number(dice), real),
             m.Close(epoch, number(dice), number(dice), numbers(dice), real),
             m.Apply(epoch, number(dice), real),
             m.Collect(epoch, shard, number(dice)),
             m.Busy(epoch, dice.random() < 0.5),
-            m.Misses(epoch, number(dice)),
+            m.Unreachable(epoch, number(dice)),
             m.Propose(number(dice), view),
             m.Grant(number(dice), view, ServerStatus(number(dice), other, [], other, numbers(dice))),
             m.Deny(number(dice), number(dice)),
             m.Install(view, number(dice), real, [(0, other)], other, numbers(dice)),
-            m.Ready(number(dice)),
+            m.ViewInstalled(number(dice)),
             m.Moved(view),
             m.Leave(),
-            m.Finish(),
+            m.FinishOrder(),
             m.Values(epoch, shard, number(dice)),
         ]
     )
@@ -81,11 +81,11 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
     server = process.server
     server.outbox.send = lambda *_: None  # type: ignore[method-assign,assignment]
     server.ctx.emit = lambda *_, **__: None
-    largest = max(64 * (max(flat.nbytes for flat in server.flats) + 4096), server.validator.most_state_bytes)
+    largest = max(64 * (max(flat.nbytes for flat in server.layouts) + 4096), server.validator.most_state_bytes)
     for k in range(frames):
         dice = random.Random(k)
         for shard in server.shards.values():
-            shard.reading = dict.fromkeys(range(3), 0)
+            shard.read_versions = dict.fromkeys(range(3), 0)
         meta = mutated(dice, m.encode(message(dice)))
         try:
             expected = server.validator.payload_bytes(m.decode(meta))
@@ -102,7 +102,7 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
         for view in views:
             view[:] = dice.randbytes(len(view)) if dice.random() < 0.3 else bytes(len(view))
         try:
-            process.take(head.sender, m.decode(meta), views)
+            process.dispatch(head.sender, m.decode(meta), views)
             seen["taken"] += 1
         except (CommError, Incompatible, TaskError):
             seen["ended"] += 1

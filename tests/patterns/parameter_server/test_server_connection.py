@@ -78,7 +78,7 @@ def test_what_came_by_itself_after_what_was_lent_stays() -> None:
     """A server that has no room left to lend from sends its values; a worker that then does two shares of a batch reads them once."""
     p = nn.Parameter(torch.zeros(2))
     flat = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
-    connection: Any = SimpleNamespace(flats=[flat], lent=set[int](), read_of=lambda shard: came)
+    connection: Any = SimpleNamespace(layouts=[flat], lent=set[int](), pop_values=lambda shard: came)
     transfer = ParameterTransfer(SimpleNamespace(params={"p": p}, running={}), connection, borrows=True)  # type: ignore[arg-type]
     came = np.array([1, 2], np.float32).view(np.uint8)
     connection.lent = {0}

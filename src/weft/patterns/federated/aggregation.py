@@ -14,7 +14,7 @@ from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stack
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import effective_steps
 from weft.patterns.training.running_buffers import fill_lowest
 
@@ -27,7 +27,7 @@ class ClientWeights(NamedTuple):
 
 
 def client_weights(
-    pattern: Federated, selected: Round, examples: Sequence[int], requests: Callable[[int], Request]
+    pattern: Federated, selected: Round, examples: Sequence[int], requests: Callable[[int], RoundRequest]
 ) -> ClientWeights:
     """Compute each client's weight, either in proportion to its number of ``examples`` or uniformly.
 
@@ -35,11 +35,11 @@ def client_weights(
     a client that took more local steps. ``requests`` returns what the server asks of a client.
     """
     clients = selected.clients
-    of_loss = of_update = update_weights(examples, pattern.counts).tolist()
+    of_loss = of_update = update_weights(examples, pattern.weighting).tolist()
     if pattern.normalise:
         steps = [requests(client).steps for client in clients]
         distances = effective_steps(requests(clients[0]).options[0], max(steps))
-        of_update = update_weights(examples, pattern.counts, [distances[number] for number in steps]).tolist()
+        of_update = update_weights(examples, pattern.weighting, [distances[number] for number in steps]).tolist()
     if selected.begins:
         staleness = [requests(clients[0]).round - version for version in selected.begins]
         of_update = [weight / math.sqrt(1 + late) for weight, late in zip(of_update, staleness, strict=True)]
@@ -81,7 +81,7 @@ class UpdateSum:
             rows = [self.clients.index(client) for client in sent.clients]
             self.per_client[rows, 0] = 1.0
             self.per_client[rows, 1:] = torch.cat([rows_of(update) for update in sent.updates], 1).to(self.per_client)
-        weights = sent.weights if self.pattern.counts == "examples" else [1.0] * len(sent.clients)
+        weights = sent.weights if self.pattern.weighting == "examples" else [1.0] * len(sent.clients)
         scales = [self.weights.update[client] * weight for client, weight in zip(sent.clients, weights, strict=True)]
         scale = torch.tensor(scales, dtype=torch.float64).to(self.sums[0])
         sums, updates = (self.flat_sums, sent.flat) if sent.flat else (self.sums, sent.updates)

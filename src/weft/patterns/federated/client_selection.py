@@ -12,7 +12,7 @@ import numpy as np
 from weft.patterns.context import Context
 from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import Request, client_traffic, iter_rounds, steps_in
+from weft.patterns.federated.rounds import RoundRequest, client_traffic, iter_rounds, steps_in
 from weft.privacy.noise import RandomStream
 
 
@@ -31,7 +31,7 @@ class ClientSelection:
     def __init__(self, ctx: Context, pattern: Federated, num_examples: Sequence[int], first_round: int) -> None:
         self.ctx, self.pattern, self.num_examples = ctx, pattern, num_examples
         self.simulated_here = range(ctx.rank, len(num_examples), ctx.world)  # this worker's clients in every round
-        self.tally = RoundStats(len(num_examples))
+        self.stats = RoundStats(len(num_examples))
         self.number = first_round
         self.steps: dict[int, int] = {}  # by client, for the current round
         self.options: Sequence[Mapping[str, Any]] = ()
@@ -49,14 +49,14 @@ class ClientSelection:
         """
         selected = self._looked_ahead.popleft() if self._looked_ahead else next(self._rounds)
         if not self.is_secret:
-            self.tally.add(selected)
+            self.stats.add(selected)
         self.number, self.steps = number, steps_in(selected, self._full_steps)
         self.options = options
         return selected
 
-    def request(self, client: int) -> Request:
+    def request(self, client: int) -> RoundRequest:
         """Return the server's request to a client of the current round."""
-        return Request(self.number, self.steps[client], self.options, self.pattern.prox + self.pattern.dynamic)
+        return RoundRequest(self.number, self.steps[client], self.options, self.pattern.prox + self.pattern.dynamic)
 
     def next_steps(self) -> dict[int, int]:
         """Return each client's number of steps in the round that ``start_round`` will start next."""
@@ -72,7 +72,7 @@ class ClientSelection:
                 self._looked_ahead.append(next(self._rounds))
             yield number, self._of_this_worker(steps_in(self._looked_ahead[place], self._full_steps))
 
-    def examples_drawn(self) -> int:
+    def examples_in_round(self) -> int:
         """Return the total number of examples that the clients of the current round train on."""
         if self.is_secret:
             return round(self.pattern.workload.examples_per_update(self.ctx.facts, self.ctx.config))
@@ -81,17 +81,17 @@ class ClientSelection:
 
     def summary(self) -> dict[str, Any]:
         """Return the statistics of all rounds so far, for the run's report."""
-        tally, (received, sent) = self.tally, client_traffic(self.pattern, self.ctx.facts)
-        asked, sizes = tally.reported + tally.dropped.total(), np.asarray(self.num_examples)
-        times, examples = (np.quantile(x / x.mean(), np.linspace(0, 1, 101)).tolist() for x in (tally.times, sizes))
+        stats, (received, sent) = self.stats, client_traffic(self.pattern, self.ctx.facts)
+        asked, sizes = stats.reported + stats.dropped.total(), np.asarray(self.num_examples)
+        times, examples = (np.quantile(x / x.mean(), np.linspace(0, 1, 101)).tolist() for x in (stats.times, sizes))
         return {
-            "rounds": tally.rounds,
-            "reported": tally.reported,
-            "dropped": dict(tally.dropped),
+            "rounds": stats.rounds,
+            "reported": stats.reported,
+            "dropped": dict(stats.dropped),
             "received": received * asked,
-            "sent": sent * tally.reported,
-            "staleness": tally.staleness,
-            "hours": tally.seconds / HOUR_S,
+            "sent": sent * stats.reported,
+            "staleness": stats.staleness,
+            "hours": stats.seconds / HOUR_S,
             "times": times,
             "examples": examples,
         }

@@ -32,46 +32,46 @@ class ClientState:
     def __init__(self, like: Mapping[str, Tensor], in_memory: int = IN_MEMORY_BYTES) -> None:
         self.names, self.like = list(like), list(like.values())
         self.nbytes = sum(-(-t.nbytes // ALIGNED) * ALIGNED for t in self.like)
-        self._of: dict[int, list[Tensor]] = {}
-        self._left, self._free = in_memory, list[memoryview]()
+        self._by_client: dict[int, list[Tensor]] = {}
+        self._free_bytes, self._free = in_memory, list[memoryview]()
         self._file: Any = None
 
     def __len__(self) -> int:
-        return len(self._of)
+        return len(self._by_client)
 
     def __contains__(self, client: int) -> bool:
-        return client in self._of
+        return client in self._by_client
 
     def get(self, client: int, default: Sequence[Tensor] = ()) -> list[Tensor]:
         """Return the client's stored tensors, or ``default`` for an unknown client.
 
         Do not modify the returned tensors.
         """
-        own = self._of.get(client)
+        own = self._by_client.get(client)
         return list(default) if own is None else [t.to(like.device) for t, like in zip(own, self.like, strict=True)]
 
     def put(self, client: int, tensors: Iterable[Tensor]) -> None:
-        if client not in self._of:
-            self._of[client] = self._room()
-        for own, tensor in zip(self._of[client], tensors, strict=True):
+        if client not in self._by_client:
+            self._by_client[client] = self._allocate()
+        for own, tensor in zip(self._by_client[client], tensors, strict=True):
             own.copy_(tensor)
 
-    def _room(self) -> list[Tensor]:
-        self._left -= self.nbytes
-        if self._left >= 0:
+    def _allocate(self) -> list[Tensor]:
+        self._free_bytes -= self.nbytes
+        if self._free_bytes >= 0:
             return [torch.empty_like(t, requires_grad=False) for t in self.like]
         if not self._free:
             self._grow()
-        memory, at, room = self._free.pop(), 0, []
+        memory, at, tensors = self._free.pop(), 0, []
         for like in self.like:
-            numbers = (
+            data = (
                 torch.frombuffer(memory, dtype=torch.uint8, offset=at, count=like.nbytes)
                 if like.nbytes
                 else torch.empty(0, dtype=torch.uint8)
             )
-            room.append(numbers.view(like.dtype).view(like.shape))
+            tensors.append(data.view(like.dtype).view(like.shape))
             at += -(-like.nbytes // ALIGNED) * ALIGNED
-        return room
+        return tensors
 
     def _grow(self) -> None:
         clients = max(1, CHUNK_BYTES // self.nbytes)
@@ -91,7 +91,7 @@ class ClientState:
         self._free = [chunk[k * self.nbytes : (k + 1) * self.nbytes] for k in range(clients)]
 
     def state(self) -> dict[str, dict[str, Tensor]]:
-        return {str(client): dict(zip(self.names, own, strict=True)) for client, own in self._of.items()}
+        return {str(client): dict(zip(self.names, own, strict=True)) for client, own in self._by_client.items()}
 
     def load(self, saved: Iterable[Mapping[str, Mapping[str, Tensor]]], clients: Collection[int]) -> None:
         """Load the state of ``clients`` from ``saved``, which has one entry per worker of the saved run."""

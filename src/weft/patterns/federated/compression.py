@@ -18,7 +18,7 @@ from weft.patterns.federated.client_updates import ClientUpdates
 SERVER = 0  # the server's ID in random keys; client IDs start at 1
 
 
-class Part(NamedTuple):
+class CodecGroup(NamedTuple):
     """The large tensors of one dtype, which are encoded together."""
 
     places: list[int]  # indices into the list of all parameters
@@ -31,7 +31,7 @@ class ClientCompression:
     Args:
         params: The model's trainable parameters.
         spec: The codec to use.
-        staying: The names of the parameters that stay on the clients and are never sent.
+        excluded: The names of the parameters that stay on the clients and are never sent.
         seed: The seed for randomized codecs.
         rounds: The number of rounds in the run, for codecs with a warmup.
         feedback: Whether each client adds its compression error to its next update (error feedback). Only applies to
@@ -42,26 +42,26 @@ class ClientCompression:
         self,
         params: Mapping[str, nn.Parameter],
         spec: Spec,
-        staying: Collection[str] = (),
+        excluded: Collection[str] = (),
         *,
         seed: int,
         rounds: int = 0,
         feedback: bool = False,
     ) -> None:
         self.seed, self.warmup = seed, spec.warmup(rounds)
-        large = [(k, n, p) for k, (n, p) in enumerate(params.items()) if is_compressed(p.shape) and n not in staying]
-        self.parts: list[Part] = []
+        large = [(k, n, p) for k, (n, p) in enumerate(params.items()) if is_compressed(p.shape) and n not in excluded]
+        self.parts: list[CodecGroup] = []
         held: dict[str, Tensor] = {}
         for dtype in dict.fromkeys(p.dtype for _, _, p in large):
             own = [(k, n, p.shape) for k, n, p in large if p.dtype == dtype]
             codec = build_codec(spec, [(name, shape) for _, name, shape in own])
-            self.parts.append(Part([k for k, _, _ in own], codec))
+            self.parts.append(CodecGroup([k for k, _, _ in own], codec))
             like = large[0][2]
             held[str(dtype)] = torch.zeros(sum(s.numel() for _, _, s in own), dtype=dtype, device=like.device)
             preload_kernels(spec, held[str(dtype)])
         #: The error-feedback residuals of each client, by part.
         self.unsent = ClientState(held) if feedback and spec.choice.biased else None
-        self.nothing = list(held.values())
+        self.zeros = list(held.values())
         self.payloads: list[Tensor] = []  # what the latest call to ``transmit`` sent, by part
 
     def transmit(self, tensors: Sequence[Tensor], number: int, client: int | None = None) -> None:
@@ -73,33 +73,33 @@ class ClientCompression:
             client: The sending client, or None if the server is the sender.
         """
         keys = Keys(self.seed, number, SERVER if client is None else client + 1)
-        waiting = None if self.unsent is None or client is None else self.unsent.get(client, self.nothing)
-        left, self.payloads = [], []
+        residuals = None if self.unsent is None or client is None else self.unsent.get(client, self.zeros)
+        new_residuals, self.payloads = [], []
         for k, part in enumerate(self.parts):
             own = [tensors[place] for place in part.places]
             self._warm_up(part, number)
             flat = torch.cat([t.reshape(-1) for t in own])
-            if waiting is None:
+            if residuals is None:
                 payload = part.codec.encode(flat, keys)
             else:
-                left.append(waiting[k].clone())
-                payload = part.codec.encode_with_feedback(flat, left[-1], keys)
+                new_residuals.append(residuals[k].clone())
+                payload = part.codec.encode_with_feedback(flat, new_residuals[-1], keys)
             self.payloads.append(payload)
             _decode(part.codec, payload, keys, flat, own)
         if self.unsent is not None and client is not None:
-            self.unsent.put(client, left)
+            self.unsent.put(client, new_residuals)
 
     def receive(self, payloads: Sequence[Tensor], tensors: Sequence[Tensor], number: int, client: int | None) -> None:
         """Decode the ``payloads`` that ``transmit`` produced on another machine. Raise ValueError for a bad size."""
         keys = Keys(self.seed, number, SERVER if client is None else client + 1)
-        for part, payload, like in zip(self.parts, payloads, self.nothing, strict=True):
+        for part, payload, like in zip(self.parts, payloads, self.zeros, strict=True):
             self._warm_up(part, number)
             if payload.dim() != 1 or payload.nbytes != part.codec.nbytes(like.numel(), like.itemsize):
                 raise ValueError(f"A payload of {payload.nbytes} bytes does not fit the codec.")
             own = [tensors[place] for place in part.places]
             _decode(part.codec, payload.to(like.device), keys, torch.empty_like(like), own)
 
-    def _warm_up(self, part: Part, number: int) -> None:
+    def _warm_up(self, part: CodecGroup, number: int) -> None:
         part.codec.warm_up(min(1.0, number / self.warmup) if self.warmup else 1.0)
 
     def transmit_updates(self, updates: ClientUpdates, number: int) -> ClientUpdates:
@@ -117,9 +117,9 @@ def _decode(codec: Codec, payload: Tensor, keys: Keys, flat: Tensor, tensors: Se
 
 
 def make_compression(
-    codec: str, params: Mapping[str, nn.Parameter], staying: Collection[str], seed: int, rounds: int = 0
+    codec: str, params: Mapping[str, nn.Parameter], excluded: Collection[str], seed: int, rounds: int = 0
 ) -> ClientCompression | None:
     """Create the compression for the option value ``codec``, or return None for "none". ``seed`` is the run's seed."""
     if codec == NONE:
         return None
-    return ClientCompression(params, parse(codec), staying, seed=key_int(seed, "codec"), rounds=rounds, feedback=True)
+    return ClientCompression(params, parse(codec), excluded, seed=key_int(seed, "codec"), rounds=rounds, feedback=True)

@@ -129,13 +129,13 @@ class RoundStats:
     """Participation statistics over all rounds so far."""
 
     def __init__(self, clients: int) -> None:
-        self.rounds, self.seconds, self.behind = 0, 0.0, 0
+        self.rounds, self.seconds, self.total_staleness = 0, 0.0, 0
         self.times = np.zeros(clients, np.int64)  # the number of reports per client
         self.dropped = Counter[str]()
 
     def add(self, one: Round) -> None:
         if one.begins:
-            self.behind += sum(self.rounds - begin for begin in one.begins)
+            self.total_staleness += sum(self.rounds - begin for begin in one.begins)
         self.rounds, self.seconds = self.rounds + 1, self.seconds + one.seconds
         self.times[one.clients] += 1
         if one.dropped:
@@ -146,12 +146,12 @@ class RoundStats:
         return {
             "rounds": self.rounds,
             "seconds": self.seconds,
-            "behind": self.behind,
+            "behind": self.total_staleness,
             "times": self.times.tolist(),
         } | dropped
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self.rounds, self.seconds, self.behind = state["rounds"], state["seconds"], state["behind"]
+        self.rounds, self.seconds, self.total_staleness = state["rounds"], state["seconds"], state["behind"]
         self.times, self.dropped = np.asarray(state["times"], np.int64), Counter(state.get("dropped", {}))
 
     @property
@@ -161,7 +161,7 @@ class RoundStats:
     @property
     def staleness(self) -> float:
         """The mean staleness of the client updates, in server steps."""
-        return self.behind / max(1, self.reported)
+        return self.total_staleness / max(1, self.reported)
 
 
 class ActiveClient(NamedTuple):
@@ -187,26 +187,28 @@ class Fleet:
         nbytes: The bytes that a client downloads and uploads per round, in total.
         needed: The number of reports that completes a round.
         seed: The run's seed.
-        under_way: The number of concurrent clients in asynchronous mode, or 0 for synchronous rounds.
+        concurrency: The number of concurrent clients in asynchronous mode, or 0 for synchronous rounds.
     """
 
     def __init__(
-        self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, under_way: int = 0
+        self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, concurrency: int = 0
     ) -> None:
-        self.devices, self.needed, self.seed, self.concurrency = devices, needed, seed, under_way
+        self.devices, self.needed, self.seed, self.concurrency = devices, needed, seed, concurrency
         rng, number = keyed(seed, "devices"), len(examples)
-        slower, thinner = np.exp(devices.spread * rng.standard_normal((2, number)))
+        compute_slowdown, network_slowdown = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
         #: The seconds from each client's selection to its report.
-        self.takes = np.asarray(examples) * devices.example_s * slower + sending * thinner
+        self.duration_s = np.asarray(examples) * devices.example_s * compute_slowdown + sending * network_slowdown
         self.idle_from = rng.random(number) * DAY_S
         self.windows = read_trace(devices.trace, number) if devices.trace else None
-        self.lasts = max(end for _, windows in self.windows.items() for _, end in windows) if self.windows else math.inf
+        self.period_s = (
+            max(end for _, windows in self.windows.items() for _, end in windows) if self.windows else math.inf
+        )
 
     def available(self, at: float) -> np.ndarray[Any, np.dtype[np.int64]]:
         if self.windows is None:
             return np.flatnonzero((at - self.idle_from) % DAY_S < self.devices.available * DAY_S)
-        at %= self.lasts  # the trace repeats
+        at %= self.period_s  # the trace repeats
         return np.asarray([c for c, own in self.windows.items() if any(a <= at < b for a, b in own)], np.int64)
 
     def rounds(self) -> Iterator[Round]:
@@ -223,10 +225,10 @@ class Fleet:
         devices, begun, dropped = self.devices, at, defaultdict[str, int](int)
         for attempt in range(ATTEMPTS):
             at = self._wait(at)
-            rng, there = keyed(self.seed, "asked", number, attempt), self.available(at)
-            asked = rng.choice(there, min(len(there), math.ceil(self.needed * devices.over)), replace=False)
+            rng, available = keyed(self.seed, "asked", number, attempt), self.available(at)
+            asked = rng.choice(available, min(len(available), math.ceil(self.needed * devices.over)), replace=False)
             gone = rng.random(len(asked)) < devices.leaves
-            ends = np.where(gone, math.inf, self.takes[asked])
+            ends = np.where(gone, math.inf, self.duration_s[asked])
             limit = devices.deadline_s or math.inf
             order = np.argsort(ends, kind="stable")
             reported = order[ends[order] <= min(limit, np.finfo(np.float64).max)][: self.needed]
@@ -241,7 +243,7 @@ class Fleet:
             at += POLL_INTERVAL_S * (not devices.deadline_s)
         raise ConfigError(
             f"No simulated device returned an update in round {number + 1} after {ATTEMPTS} attempts. The fastest "
-            f"device takes {self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase "
+            f"device takes {self.duration_s.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase "
             "devices.deadline_s, lower devices.leaves, or use fewer local steps."
         )
 
@@ -260,8 +262,8 @@ class Fleet:
                         "devices.available, or lower the `buffer` option."
                     )
                 if room := self.concurrency - len(busy):
-                    there = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
-                    for client in rng.choice(there, min(room, len(there)), replace=False).tolist():
+                    available = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
+                    for client in rng.choice(available, min(room, len(available)), replace=False).tolist():
                         busy[client] = self._ask(client, at, number, rng)
                 ends = min((asked.ends for asked in busy.values()), default=math.inf)
                 if len(busy) < self.concurrency and ends > at + POLL_INTERVAL_S:
@@ -281,14 +283,14 @@ class Fleet:
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
 
     def _ask(self, client: int, at: float, version: int, rng: np.random.Generator) -> ActiveClient:
-        takes, limit = float(self.takes[client]), self.devices.deadline_s or math.inf
+        duration_s, limit = float(self.duration_s[client]), self.devices.deadline_s or math.inf
         if rng.random() < self.devices.leaves:
-            return ActiveClient(at + min(rng.random() * takes, limit), version, "gone")
-        return ActiveClient(at + min(takes, limit), version, "late" if takes > limit else "")
+            return ActiveClient(at + min(rng.random() * duration_s, limit), version, "gone")
+        return ActiveClient(at + min(duration_s, limit), version, "late" if duration_s > limit else "")
 
     def _wait(self, at: float) -> float:
         """Advance the simulated time ``at`` until enough clients are available for a round, and return the new time."""
-        until = at + (DAY_S if self.windows is None else self.lasts) + POLL_INTERVAL_S
+        until = at + (DAY_S if self.windows is None else self.period_s) + POLL_INTERVAL_S
         while len(self.available(at)) < self.needed:
             at += POLL_INTERVAL_S
             if at > until:

@@ -58,7 +58,7 @@ class ClientMean(GradientAllReduce):
 
     def state(self) -> dict[str, Any]:
         replica = self.federated
-        state = super().state() | {"tally": replica.selection.tally.state()} | replica.server.state()
+        state = super().state() | {"tally": replica.selection.stats.state()} | replica.server.state()
         if replica.corrections is not None:
             state[CLIENTS] = replica.corrections.named(replica.corrections.server)
         return state if replica.budget is None else state | replica.budget.state()
@@ -70,9 +70,9 @@ class ClientMean(GradientAllReduce):
         """Return the per-client stores of this worker, by checkpoint key."""
         replica, result = self.federated, dict[str, ClientState]()
         if replica.corrections is not None:
-            result[CLIENTS] = replica.corrections.kept
+            result[CLIENTS] = replica.corrections.client_state
         if replica.personal is not None:
-            result[OWN] = replica.personal.kept
+            result[OWN] = replica.personal.client_state
         if (compression := replica.upload.compression) is not None and compression.unsent is not None:
             result[UNSENT] = compression.unsent
         return result
@@ -80,7 +80,7 @@ class ClientMean(GradientAllReduce):
     def load(self, resume: Resume) -> None:
         super().load(resume)
         replica, saved = self.federated, resume.parts[COMMON_PART]["exchange"]
-        replica.selection.tally.load(saved["tally"])
+        replica.selection.stats.load(saved["tally"])
         replica.server.load(saved)
         if CLIENTS in saved and replica.corrections is not None:
             replica.corrections.load(saved[CLIENTS])

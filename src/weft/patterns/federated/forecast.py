@@ -21,18 +21,18 @@ MAX_FORECAST_ROUNDS = 1000  # the maximum number of rounds simulated for the est
 def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     """Describe the expected duration, dropouts and upload volume, for the plan."""
     number = options.workload.total_updates(facts, config)
-    tally, seconds = simulate_rounds(options, facts, config)
-    part, dropped = number / tally.rounds, tally.dropped
-    asked, most = tally.reported + dropped.total(), tally.times.max() * part * client_traffic(options, facts)[1] / 1e6
+    stats, seconds = simulate_rounds(options, facts, config)
+    part, dropped = number / stats.rounds, stats.dropped
+    asked, most = stats.reported + dropped.total(), stats.times.max() * part * client_traffic(options, facts)[1] / 1e6
     text = (
-        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(tally.seconds * part)}, with a median "
+        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(stats.seconds * part)}, with a median "
         f"round of {format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
-        f"{dropped['late'] / asked:.0%} are too late; {(tally.times > 0).sum()} of "
+        f"{dropped['late'] / asked:.0%} are too late; {(stats.times > 0).sum()} of "
         f"{len(facts.federated.client_examples)} clients participate, and each uploads at most {most:.3g} MB in total"
     )
     if options.buffer:
-        return text + f"; the mean staleness is {tally.staleness:.2g} server steps"
-    drawn = options.drawn(len(facts.federated.client_examples))
+        return text + f"; the mean staleness is {stats.staleness:.2g} server steps"
+    drawn = options.clients_per_round(len(facts.federated.client_examples))
     try:
         other, _ = simulate_rounds(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
@@ -55,7 +55,7 @@ def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> lis
 def simulate_rounds(options: FederatedOptions, facts: Facts, config: Config) -> tuple[RoundStats, float]:
     """Simulate the first rounds, and return their statistics and the median round duration in seconds."""
     rounds = first_rounds(options, facts, config)
-    tally = RoundStats(len(facts.federated.client_examples))
+    stats = RoundStats(len(facts.federated.client_examples))
     for each in rounds:
-        tally.add(each)
-    return tally, sorted(each.seconds for each in rounds)[len(rounds) // 2]
+        stats.add(each)
+    return stats, sorted(each.seconds for each in rounds)[len(rounds) // 2]

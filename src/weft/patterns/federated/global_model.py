@@ -42,7 +42,7 @@ class GlobalModel:
         self.start = [t[0] for t in start]
         self.start_buffers = [b.clone() for b in self.buffers]
         self.versions: dict[int, list[Tensor]] = {}  # by the number of completed rounds
-        self.late: dict[int, int] = {}  # the starting version of each stale client in this round
+        self.stale_versions: dict[int, int] = {}  # the starting version of each stale client in this round
         self._uncompressed: list[Tensor] = []
 
     def set_start(self) -> None:
@@ -61,11 +61,17 @@ class GlobalModel:
         if selected.begins:
             self.versions[number] = [t.clone() for t in (*self.start, *self.start_buffers)]
             started = dict(zip(selected.clients, selected.begins, strict=True))
-            self.late = {c: version for c, version in started.items() if version != number and version in self.versions}
+            self.stale_versions = {
+                c: version for c, version in started.items() if version != number and version in self.versions
+            }
 
     def start_of(self, client: int) -> list[Tensor]:
         """Return the parameters that this client received."""
-        return self.versions[self.late[client]][: len(self.start)] if client in self.late else list(self.start)
+        return (
+            self.versions[self.stale_versions[client]][: len(self.start)]
+            if client in self.stale_versions
+            else list(self.start)
+        )
 
     def restore(self) -> None:
         """Undo local training by resetting the worker's model to the values that the client received."""

@@ -148,10 +148,11 @@ class Federated(FederatedOptions):
             raise ConfigError(
                 f"buffer={self.buffer} exceeds the task's {num} client{'s' * (num != 1)}. Use at most {num}."
             )
-        least = self.drawn(num) - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
+        per_round = self.clients_per_round(num)
+        least = per_round - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
         if least < 1:
             raise ConfigError(
-                f"stragglers={self.stragglers} could drop all the clients of a round ({self.drawn(num)} sampled). "
+                f"stragglers={self.stragglers} could drop all the clients of a round ({per_round} sampled). "
                 "Lower the fraction of stragglers, or accept their partial updates with partial=true."
             )
         if self.devices and self.combine.robust:
@@ -188,10 +189,10 @@ class Federated(FederatedOptions):
                 f"normalise=True requires SGD, but the task's optimizer is {facts.optimizer.name}. Remove the option, "
                 "or use SGD."
             )
-        if config.workers > self.drawn(num):
+        if config.workers > per_round:
             raise ConfigError(
-                f"There are {config.workers} workers but only {self.drawn(num)} client{'s' * (self.drawn(num) != 1)} "
-                f"per round, so some workers would be idle. Lower --workers to {self.drawn(num)} or fewer."
+                f"There are {config.workers} workers but only {per_round} client{'s' * (per_round != 1)} "
+                f"per round, so some workers would be idle. Lower --workers to {per_round} or fewer."
             )
         privacy_plan.check_task(self, facts, config)
 
@@ -222,13 +223,13 @@ class Federated(FederatedOptions):
             return "the training set is not a TensorDataset, so its examples may change between reads"
         if facts.federated.why_not_vectorized:
             return facts.federated.why_not_vectorized
-        few = rounds * self.drawn(len(facts.federated.client_examples)) < MIN_VECTORIZED_CLIENTS
+        few = rounds * self.clients_per_round(len(facts.federated.client_examples)) < MIN_VECTORIZED_CLIENTS
         return "too few clients to benefit" if self.stack == "auto" and few else ""
 
     def max_stacked_clients(self, facts: Facts) -> int:
         """Return the maximum number of clients that are trained in one vectorized group."""
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
-        return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
+        return max(1, min(self.clients_per_round(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = client_traffic(self, facts)
@@ -277,7 +278,7 @@ class FederatedCosts(CostModel[Federated]):
             return []
         trained = sum(facts.gradient_bytes.values())
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
-        each = trained * pattern.drawn(len(facts.federated.client_examples)) * pattern.combine.robust
+        each = trained * pattern.clients_per_round(len(facts.federated.client_examples)) * pattern.combine.robust
         nbytes = bytes_for(trained * (1 + pattern.corrects_drift) + facts.running_bytes + tail + each, config.workers)
         what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects_drift
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
@@ -299,23 +300,23 @@ class FederatedCosts(CostModel[Federated]):
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if pattern.combine.robust:
-            result["client updates"] = 3 * trained * pattern.drawn(len(facts.federated.client_examples))
-        played = -(-len(facts.federated.client_examples) // workers)
+            result["client updates"] = 3 * trained * pattern.clients_per_round(len(facts.federated.client_examples))
+        clients_per_worker = -(-len(facts.federated.client_examples) // workers)
         if pattern.buffer:  # model versions that stale clients still need
-            under_way = pattern.concurrency(len(facts.federated.client_examples))
-            result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
+            concurrency = pattern.concurrency(len(facts.federated.client_examples))
+            result["versions"] = trained * min(concurrency, 3 * -(-concurrency // pattern.buffer))
         if pattern.corrects_drift:
-            result["corrections"] = trained * (3 + 2 * stacked) + min(trained * played, IN_MEMORY_BYTES)
+            result["corrections"] = trained * (3 + 2 * stacked) + min(trained * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.uses_error_feedback:
             large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
-            result["unsent"] = min(large * played, IN_MEMORY_BYTES)
+            result["unsent"] = min(large * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.personal.has_personal_params:
             own = (
                 sum(p.nbytes for p in facts.params if p.name in facts.federated.personal_params)
                 if pattern.personal.parts
                 else trained
             )
-            result["clients' own"] = min((own + facts.running_bytes) * played, IN_MEMORY_BYTES)
+            result["clients' own"] = min((own + facts.running_bytes) * clients_per_worker, IN_MEMORY_BYTES)
         return result
 
 
@@ -345,7 +346,7 @@ class FederatedWorkload(Workload[Federated]):
 
     def examples_per_update(self, facts: Facts, config: Config) -> float:
         each = [self.pattern.examples_of(n, config.batch) for n in facts.federated.client_examples]
-        return self.pattern.drawn(len(each)) * sum(each) / len(each)
+        return self.pattern.clients_per_round(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
         """Convert a number of rounds (``updates``) to epochs, based on the mean number of examples per round."""
@@ -403,11 +404,11 @@ class FederatedResolver(OptionResolver[Federated]):
     def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
         """Choose the number of clients if neither the user nor the task specifies it."""
         pattern = self.pattern
-        dealt = parse_partitioner(partition).fixed
-        if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
+        is_partitioned = parse_partitioner(partition).fixed
+        if pattern.clients or (getattr(task, "client_of", None) is not None and not is_partitioned):
             return {}, ""
         clients = max(DEFAULT_CLIENTS, pattern.sample, pattern.buffer)
-        how = f"by --partition {partition}" if dealt else "at random"
+        how = f"by --partition {partition}" if is_partitioned else "at random"
         return {"clients": clients}, (
             f"clients: no client assignment was given, so the examples are split among {clients} clients {how}. Use "
             "-o clients=N to change the number."
@@ -417,11 +418,11 @@ class FederatedResolver(OptionResolver[Federated]):
         pattern = self.pattern
         sizes = sorted(facts.federated.client_examples)
         of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
-        alone = pattern.why_sequential(facts, pattern.workload.total_updates(facts, config))
-        if alone and pattern.stack == "on":
+        why_sequential = pattern.why_sequential(facts, pattern.workload.total_updates(facts, config))
+        if why_sequential and pattern.stack == "on":
             raise Incompatible(
-                f"stack=on (vectorized training of clients) is not supported because {alone}. Remove the option to "
-                "train the clients sequentially."
+                f"stack=on (vectorized training of clients) is not supported because {why_sequential}. Remove the "
+                "option to train the clients sequentially."
             )
         own = (
             {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
@@ -437,9 +438,9 @@ class FederatedResolver(OptionResolver[Federated]):
         )
         return own | {
             "algorithm": pattern.algorithm,
-            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} per {name} ({of})",
-            "stack": f"off ({alone})"
-            if alone
+            "clients": f"{pattern.clients_per_round(len(sizes))} of {len(sizes)} per {name} ({of})",
+            "stack": f"off ({why_sequential})"
+            if why_sequential
             else f"on (up to {pattern.max_stacked_clients(facts)} clients are vectorized)",
         }
 
@@ -455,7 +456,7 @@ class FederatedResolver(OptionResolver[Federated]):
         pattern, clients = self.pattern, len(facts.federated.client_examples)
         if (rounds := pattern.workload.total_updates(facts, config)) >= WANTED_ROUNDS:
             return {}
-        batches, most = config.total_steps(facts.train_examples), pattern.drawn(clients)
+        batches, most = config.total_steps(facts.train_examples), pattern.clients_per_round(clients)
         sample = min(most, max(MIN_SAMPLE, config.workers, most * rounds // WANTED_ROUNDS))
         drawn: dict[str, Any] = {"sample": sample} if sample < clients else {}
         shorter = replace(pattern, **drawn)

@@ -56,7 +56,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     if pattern.privacy.level == "example":
         method = fastest_method(task, model, tried.load, facts.train_examples or 0)
         found = replace(found, per_example_method=method)
-    played = pattern.rounds * pattern.drawn(pattern.clients)
+    played = pattern.rounds * pattern.clients_per_round(pattern.clients)
     wanted = pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < MIN_VECTORIZED_CLIENTS)
     if wanted and not pattern.secure and pattern.privacy.level != "example":
         from weft.patterns.federated.client.vectorized import (

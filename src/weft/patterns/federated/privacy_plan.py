@@ -39,7 +39,9 @@ def check_task(options: FederatedOptions, facts: Facts, config: Config) -> None:
     if options.secure:
         invited = options.invited(len(sizes))
         options.secure.check_clients(invited)
-        most = options.drawn(len(sizes)) - (0 if options.partial else math.floor(mean_stragglers(options, len(sizes))))
+        most = options.clients_per_round(len(sizes)) - (
+            0 if options.partial else math.floor(mean_stragglers(options, len(sizes)))
+        )
         if options.privacy.level != "client" and most < (threshold := options.secure.threshold_for(invited)):
             raise ConfigError(
                 f"At most {most} of a round's {invited} clients send an update, but secure aggregation needs "
@@ -140,7 +142,7 @@ def warnings(options: FederatedOptions, facts: Facts, config: Config, clients: i
             "does not cover that, so the validation examples are not protected."
         )
     if options.privacy.level == "client" and facts.federated.noise:
-        clients = options.drawn(clients)
+        clients = options.clients_per_round(clients)
         if (multiplier := facts.federated.noise[0].noise_multiplier) > clients:
             result.append(
                 f"With only {clients} client{'s' * (clients != 1)} per round, the noise in each parameter "

@@ -29,10 +29,10 @@ from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
 from weft.patterns.federated.client.control_variates import make_corrections
 from weft.patterns.federated.client.dp_sgd import with_dp_sgd
-from weft.patterns.federated.client.local_training import LocalTraining
+from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.sequential import SequentialClients
-from weft.patterns.federated.client.upload import Upload
+from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.device_simulation import HOUR_S, Round
@@ -85,38 +85,54 @@ class FederatedReplica(Replica):
         compression = partial(
             make_compression,
             params=self.params,
-            staying=facts.federated.personal_params,
+            excluded=facts.federated.personal_params,
             seed=self.seed,
         )
         download = compression(pattern.compress_values)
-        global_model = GlobalModel(self.params, self.running, self.optimizer, download)
+        global_model = GlobalModel(
+            self.params,
+            self.running,
+            self.optimizer,
+            download,
+        )
         self.corrections = make_corrections(pattern, self.params, ctx.link)
         self.personal = None
         if pattern.personal.has_personal_params:
             self.personal = PersonalModels(self, pattern, global_model)
         personal_layers = self.personal if pattern.personal.parts else None
-        self.upload = Upload(
+        self.upload = UploadChain(
             pattern.privacy,
             compression(pattern.compress, rounds=ctx.total_steps),
-            keep_personal=personal_layers.keep_parts if personal_layers else None,
+            keep_personal=personal_layers.keep_layers if personal_layers else None,
         )
 
         # Create the clients, which all train on this worker's model.
         self.budget = RunBudget(ctx, pattern) if pattern.privacy else None
         self.training = self._make_training(global_model)
         self.clients = [Client(number, indices, self.training, self.upload) for number, indices in enumerate(examples)]
-        self.evaluation = ClientEvaluation(self, pattern, validation, self.clients, self.personal)
+        self.evaluation = ClientEvaluation(
+            self,
+            pattern,
+            validation,
+            self.clients,
+            self.personal,
+        )
         self.attackers = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, num_clients)
 
         # Create the server. Robust aggregation and attacks need the individual updates as well as their sum.
         num_kept = 0
         if pattern.combine.robust or self.attackers:
-            num_kept = pattern.drawn(num_clients)
+            num_kept = pattern.clients_per_round(num_clients)
         self.server = FederatedServer(pattern, global_model, num_kept, self.corrections)
         self.optimizer = self.server.optimizer  # self.training keeps the task's optimizer
 
         # Choose how the clients of a round are run.
-        sequential = SequentialClients(self.clients, self.selection, personal_layers, self.corrections)
+        sequential = SequentialClients(
+            self.clients,
+            self.selection,
+            personal_layers,
+            self.corrections,
+        )
         self.secure = None
         if pattern.secure:
             updates = SecureUpdates(
@@ -132,7 +148,12 @@ class FederatedReplica(Replica):
         if not pattern.why_sequential(facts, ctx.total_steps):
             from weft.patterns.federated.client.vectorized import VectorizedClients  # the import takes a second
 
-            self.replies = VectorizedClients(self.clients, self.selection, personal_layers, self.corrections).replies
+            self.replies = VectorizedClients(
+                self.clients,
+                self.selection,
+                personal_layers,
+                self.corrections,
+            ).replies
 
     def _client_examples(self, train: Any) -> Sequence[Indices]:
         return clients_of(
@@ -143,10 +164,10 @@ class FederatedReplica(Replica):
             self.ctx.facts.least_examples,
         )
 
-    def _make_training(self, global_model: GlobalModel) -> LocalTraining:
+    def _make_training(self, global_model: GlobalModel) -> ClientTrainer:
         # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
-        training = LocalTraining(
+        training = ClientTrainer(
             task=self.task,
             model=self.model,
             global_model=global_model,
@@ -206,7 +227,8 @@ class FederatedReplica(Replica):
         if self.budget is not None and self.pattern.privacy.level == "client":
             self.server.sum.weight = 0.0
             if self.ctx.rank == 0:  # the exchange adds up the workers' sums, so only one may contain noise
-                self.server.add_noise(mechanism_of(self.budget.plan_of(0)), len(self.clients))
+                mechanism = mechanism_of(self.budget.plan_of(0))
+                self.server.add_noise(mechanism, len(self.clients))
 
         # Ditto also trains a personal model on each client.
         if self.personal is not None and self.pattern.personal.rule == "ditto":
@@ -265,7 +287,7 @@ class FederatedReplica(Replica):
         self.drawn = total.weight
         report.losses = [total.loss]
         report.weights = [total.weight]
-        report.examples = self.selection.examples_drawn()
+        report.examples = self.selection.examples_in_round()
         report.compute_s = time.perf_counter() - started_at - report.data_s
         if self.selection.is_secret:  # the time spent loading would reveal which clients were sampled
             report.compute_s += report.data_s
@@ -292,9 +314,9 @@ class FederatedReplica(Replica):
         metrics = super().evaluate()
         if self.ctx.facts.federated.evaluated_clients:
             metrics |= self.evaluation.evaluate(list(metrics))
-        tally = self.selection.tally
+        stats = self.selection.stats
         if self.pattern.devices:
-            metrics["hours"] = tally.seconds / HOUR_S
-        if self.ctx.rank == 0 and tally.rounds:
+            metrics["hours"] = stats.seconds / HOUR_S
+        if self.ctx.rank == 0 and stats.rounds:
             self.ctx.emit("rounds", **self.selection.summary())
         return metrics

@@ -24,7 +24,7 @@ SECURE_BYTES_PER_PEER = 140
 ROUNDS_PER_RNG = 64  # rounds per random generator, because creating one takes as long as sampling a round
 
 
-class Request(NamedTuple):
+class RoundRequest(NamedTuple):
     """What the server asks of a client in one round. The client has already received the global model."""
 
     round: int  # zero-based
@@ -35,7 +35,7 @@ class Request(NamedTuple):
 
 def draw_clients(options: FederatedOptions, seed: int, number: int, clients: int) -> list[int]:
     """Sample the clients that take part in round ``number`` (zero-based), and return them in ascending order."""
-    if options.drawn(clients) == clients:
+    if options.clients_per_round(clients) == clients:
         return list(range(clients))
     return _cohorts(seed, number // ROUNDS_PER_RNG, clients, options.sample)[number % ROUNDS_PER_RNG]
 
@@ -70,13 +70,16 @@ def steps_in(selected: Round, full_steps: Sequence[int]) -> dict[int, int]:
 
 def mean_stragglers(options: FederatedOptions, clients: int) -> float:
     """Return the mean number of stragglers per round."""
-    return round(options.stragglers * options.drawn(clients), 9)
+    return round(options.stragglers * options.clients_per_round(clients), 9)
 
 
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
     examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
-    needed, under_way = options.drawn(len(examples)), options.concurrency(len(examples)) * (options.buffer > 0)
-    return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, under_way)
+    needed, concurrency = (
+        options.clients_per_round(len(examples)),
+        options.concurrency(len(examples)) * (options.buffer > 0),
+    )
+    return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, concurrency)
 
 
 def client_traffic(options: FederatedOptions, facts: Facts, clients: int = 0) -> tuple[int, int]:

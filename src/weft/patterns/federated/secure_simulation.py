@@ -51,7 +51,7 @@ class SecureSimulation:
         def input_of(client: int) -> RingVector | None:
             if client in selected.missing:
                 return None
-            with self.clients.turn_of(client) as reply:
+            with self.clients.activate(client) as reply:
                 return self.updates.encode(reply, shares[client])
 
         clients = {n: SecureClient(n, key, terms, functools.partial(input_of, int(n))) for n, key in own.items()}

@@ -67,7 +67,7 @@ class SecureUpdates:
             return vector
         if not (sent := reply()).clients:
             return vector if self.is_clipped else None
-        weight = sent.weights[0] / self.unit if self.pattern.counts == "examples" else 1.0
+        weight = sent.weights[0] / self.unit if self.pattern.weighting == "examples" else 1.0
         statistics = [torch.tensor([1.0, sent.losses[0]], dtype=torch.float64), *self.model.buffers]
         wide, narrow = (_flatten(each).mul_(weight) for each in (statistics, list(sent.updates)))
         if not (largest := float(narrow.abs().max())) <= self.range * HEADROOM:

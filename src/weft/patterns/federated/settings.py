@@ -253,12 +253,12 @@ class FederatedOptions(Pattern):
         return self.control or self.dynamic > 0
 
     @property
-    def counts(self) -> str:
+    def weighting(self) -> str:
         """The client weighting with "auto" resolved: "examples" or "uniform"."""
         alike = self.combine.robust or self.dynamic > 0 or self.privacy.level == "client"
         return ("uniform" if alike else "examples") if self.weights == "auto" else self.weights
 
-    def drawn(self, clients: int) -> int:
+    def clients_per_round(self, clients: int) -> int:
         """Return the number of client updates per round, given the total number of ``clients``."""
         return self.buffer or self.concurrency(clients)
 
@@ -266,11 +266,11 @@ class FederatedOptions(Pattern):
         """Return the most clients that exchange keys in a round of secure aggregation, including later dropouts."""
         if self.privacy.level == "client":
             return clients  # all take part, so that the sample stays secret
-        return min(clients, math.ceil(self.drawn(clients) * self.devices.over))
+        return min(clients, math.ceil(self.clients_per_round(clients) * self.devices.over))
 
     def client_rate(self, clients: int) -> float:
         """Return the probability with which client-level privacy samples each of the ``clients`` in a round."""
-        return self.drawn(clients) / clients
+        return self.clients_per_round(clients) / clients
 
     def concurrency(self, clients: int) -> int:
         """Return the number of clients that train concurrently, given the total number of ``clients``."""

@@ -14,23 +14,23 @@ EXAMPLE = """    def blocks(self, model):
         return list(model.layers)  # submodules of the model, in execution order"""
 
 
-def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, nn.Module]:
+def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str, nn.Module]:
     """Return the model's blocks by name.
 
     The blocks come from ``task.blocks`` if the task overrides that method, and are detected automatically otherwise.
     Every block has parameters, and no block contains another.
 
     Args:
-        apart: Whether to forbid shared parameters. If true, a detected block that shares a parameter with the rest of
-            the model is skipped, and TaskError is raised if two of the task's own blocks share one.
+        disjoint: Whether to forbid shared parameters. If true, a detected block that shares a parameter with the rest
+            of the model is skipped, and TaskError is raised if two of the task's own blocks share one.
     """
     names = {module: name for name, module in model.named_modules() if name}
     own = type(task).blocks is not Task.blocks
     found = check(task, names, task.blocks(model)) if own else list(outermost(model))
     blocks = {names[block]: block for block in found if block is not model}
-    if apart and not own:
+    if disjoint and not own:
         return with_own_parameters(model, blocks)
-    if apart and (shared := shared_parameter(blocks)):
+    if disjoint and (shared := shared_parameter(blocks)):
         raise TaskError(
             f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]}, so each block would train a "
             f"separate copy. In {type(task).__name__}.blocks, merge them into one block or omit both. For "
@@ -52,15 +52,15 @@ def is_gathered_at_once(task: Task, model: nn.Module, grain_bytes: int) -> bool:
     )
 
 
-def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Module]:
+def check(task: Task, names: dict[nn.Module, str], inputs: Any) -> Sequence[nn.Module]:
     who = f"{type(task).__name__}.blocks"
-    if isinstance(given, nn.ModuleList | nn.Sequential):
-        given = list(given)
-    if not isinstance(given, list | tuple) or not all(isinstance(block, nn.Module) for block in given):
+    if isinstance(inputs, nn.ModuleList | nn.Sequential):
+        inputs = list(inputs)
+    if not isinstance(inputs, list | tuple) or not all(isinstance(block, nn.Module) for block in inputs):
         raise TaskError(
-            f"{who} returned {type(given).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
+            f"{who} returned {type(inputs).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
         )
-    for block in given:
+    for block in inputs:
         if block not in names:
             raise TaskError(
                 f"{who} returned a {type(block).__name__} that is not part of the model. Return the model's own "
@@ -68,15 +68,15 @@ def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Mo
             )
         if not any(True for _ in block.parameters()):
             raise TaskError(f"{who} returned {names[block]!r}, which has no parameters. Remove it from the list.")
-    for inner in given:
-        for outer in given:
+    for inner in inputs:
+        for outer in inputs:
             if inner is not outer and names[inner].startswith(f"{names[outer]}."):
                 raise TaskError(
                     f"{who} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
                 )
-    if len({id(block) for block in given}) < len(given):
+    if len({id(block) for block in inputs}) < len(inputs):
         raise TaskError(f"{who} returned a module twice. Return each module once.")
-    return list(given)
+    return list(inputs)
 
 
 def outermost(module: nn.Module) -> Sequence[nn.Module]:

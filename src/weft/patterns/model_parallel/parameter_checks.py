@@ -225,8 +225,8 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     handles = [block.register_forward_hook(partial(watch, name)) for name, block in blocks.items()]
     try:
         with torch.autograd.graph.saved_tensors_hooks(lambda t: t, read):
-            made = loss()
-        made.backward()
+            output = loss()
+        output.backward()
     finally:
         for handle in handles:
             handle.remove()

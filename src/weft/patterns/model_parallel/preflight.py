@@ -59,7 +59,7 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     task, config, model, batch, held_out = tried.task, tried.config, tried.model, tried.batch, tried.held_out
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
-    blocks = find_blocks(task, model, apart=layout.sharded * layout.pipeline > 1)
+    blocks = find_blocks(task, model, disjoint=layout.sharded * layout.pipeline > 1)
     block_bytes = {name: sum(p.nbytes for p in block.parameters()) for name, block in blocks.items()}
     is_small = layout.sharded > 1 and is_gathered_at_once(task, model, config.grain_bytes)
     sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)

@@ -36,10 +36,10 @@ class SimulatedPeers(SoloLink):
         for row, part in zip(whole, self.all_gather(mine), strict=True):
             row.copy_(part)
 
-    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
+    def reduce_scatter(self, mine: Tensor, inputs: Tensor) -> None:
         self.calls += 1
-        self.scattered += given.nbytes
-        mine.copy_(given[self.rank])
+        self.scattered += inputs.nbytes
+        mine.copy_(inputs[self.rank])
 
 
 def one_line(error: BaseException) -> str:

@@ -10,8 +10,8 @@ from torch import nn
 
 from weft.errors import TaskError
 from weft.patterns.parameter_server.server_connection import ServerConnection
-from weft.patterns.parameter_server.tensor_layout import SparseRows
-from weft.patterns.parameter_server.worker_model import WorkerModel
+from weft.patterns.parameter_server.tensor_layout import IndexedRows
+from weft.patterns.parameter_server.worker_model import WorkerReplica
 from weft.patterns.update import Rows, Update
 
 
@@ -22,12 +22,12 @@ class EmbeddingLookup:
     gets a gradient, ``rows`` raises TaskError.
     """
 
-    def __init__(self, replica: WorkerModel, connection: ServerConnection) -> None:
+    def __init__(self, replica: WorkerReplica, connection: ServerConnection) -> None:
         self.replica, self.connection, self.version = replica, connection, 0
-        self.places = {  # by parameter: (server, table index, start row, stop row)
+        self.indices = {  # by parameter: (server, table index, start row, stop row)
             name: [
                 (server, k, table.piece.start, table.piece.stop)
-                for server, flat in enumerate(connection.flats)
+                for server, flat in enumerate(connection.layouts)
                 for k, table in enumerate(flat.tables)
                 if table.piece.name == name
             ]
@@ -54,18 +54,18 @@ class EmbeddingLookup:
         rows = (args[0] if args else named["input"]).reshape(-1).unique().long().cpu()
         self.seen[name].append(rows)
         table = self.replica.params[name]
-        for server, k, start, stop in self.places[name]:
+        for server, k, start, stop in self.indices[name]:
             own = rows[(rows >= start) & (rows < stop)]
             if len(own):
-                values = self.connection.look(server, k, own - start, self.version)
+                values = self.connection.pull_rows(server, k, own - start, self.version)
                 table[own] = values.view(-1, *table.shape[1:]).to(table.device)
 
-    def sparse_gradients(self, update: Update) -> list[list[SparseRows]]:
+    def sparse_gradients(self, update: Update) -> list[list[IndexedRows]]:
         """Split the sparse gradients by server and table."""
-        result: list[list[SparseRows]] = [[] for _ in self.connection.flats]
-        entries = {name: cast(Rows, update.entries[name]) for name in self.places}
+        result: list[list[IndexedRows]] = [[] for _ in self.connection.layouts]
+        entries = {name: cast(Rows, update.entries[name]) for name in self.indices}
         on_host = {name: (entry.indices.cpu(), entry.values.cpu()) for name, entry in entries.items()}
-        for server, flat in enumerate(self.connection.flats):
+        for server, flat in enumerate(self.connection.layouts):
             for table in flat.tables:
                 name, start, stop = table.piece
                 indices, values = on_host[name]
@@ -76,5 +76,5 @@ class EmbeddingLookup:
                         "it dense (sparse=False)."
                     )
                 own = (indices >= start) & (indices < stop)
-                result[server].append(SparseRows(indices[own] - start, values[own].reshape(-1, table.width)))
+                result[server].append(IndexedRows(indices[own] - start, values[own].reshape(-1, table.width)))
         return result

@@ -33,24 +33,24 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         epoch: The number of this view, which increases with each election.
         lead: The rank of the coordinator.
         chains: For each shard, the servers that hold a replica. The first one serves the workers.
-        since: For each entry of ``chains``, the epoch in which that server received the shard.
+        added_in: For each entry of ``chains``, the epoch in which that server received the shard.
     """
 
     epoch: int
     lead: int
     chains: list[list[int]]
-    since: list[list[int]]
+    added_in: list[list[int]]
 
     def is_valid_for(self, servers: Collection[int], shards: int) -> bool:
         """Return True if the view is well formed, has ``shards`` shards and names only the given ``servers``."""
-        alike = len(self.chains) == len(self.since) == shards
+        alike = len(self.chains) == len(self.added_in) == shards
         return (
             alike
             and self.epoch >= 0
             and self.servers <= set(servers)
             and all(
-                chain and len(chain) == len(since) == len(set(chain))
-                for chain, since in zip(self.chains, self.since, strict=True)
+                chain and len(chain) == len(added_in) == len(set(chain))
+                for chain, added_in in zip(self.chains, self.added_in, strict=True)
             )
         )
 
@@ -65,7 +65,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     def held_by(self, member: int) -> list[int]:
         return [shard for shard, chain in enumerate(self.chains) if member in chain]
 
-    def behind(self, shard: int, member: int) -> list[int]:
+    def successors(self, shard: int, member: int) -> list[int]:
         """Return the servers that follow ``member`` in the shard's chain."""
         chain = self.chains[shard]
         return chain[chain.index(member) + 1 :] if member in chain else []
@@ -84,15 +84,15 @@ class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     Attributes:
         shard: The index of the shard.
         version: The number of updates applied to the replica.
-        joined: The version of an update that is aggregated but not yet applied, or -1 if there is no such update.
-        square: The squared norm of that update's gradient on this shard.
+        pending: The version of an update that is aggregated but not yet applied, or -1 if there is no such update.
+        squared_norm: The squared norm of that update's gradient on this shard.
         batch: The global batch of that update.
     """
 
     shard: int
     version: int
-    joined: int = -1
-    square: float = 0.0
+    pending: int = -1
+    squared_norm: float = 0.0
     batch: int = -1
 
 
@@ -100,7 +100,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """The training progress that a server reports with its vote.
 
     Attributes:
-        of: The epoch of the server's current view.
+        view_epoch: The epoch of the server's current view.
         version: The number of updates that the server has applied.
         copies: The status of each shard replica on the server.
         lowest: The first global batch that has not been applied.
@@ -109,7 +109,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         scores: The latest validation scores.
     """
 
-    of: int
+    view_epoch: int
     version: int
     copies: list[CopyState]
     lowest: int
@@ -119,7 +119,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 @dataclass(frozen=True)
-class Decision:
+class ElectionOutcome:
     """The outcome of an election: a new view, and the state that training resumes from.
 
     Attributes:
@@ -143,67 +143,67 @@ def majority(members: int) -> int:
     return members // 2 + 1
 
 
-def decide(epoch: int, lead: int, base: View, told: Mapping[int, ServerStatus], replicas: int) -> Decision:
+def decide(epoch: int, lead: int, base: View, statuses: Mapping[int, ServerStatus], replicas: int) -> ElectionOutcome:
     """Compute the outcome of an election.
 
     Args:
         epoch: The epoch of the new view.
         lead: The rank of the new coordinator.
         base: The newest view held by any server that voted.
-        told: The status of each server that voted, by rank.
+        statuses: The status of each server that voted, by rank.
         replicas: The desired number of replicas per shard.
 
     Raises:
         PeerLost: If a shard has no replica left.
     """
-    since = [dict(zip(*both, strict=True)) for both in zip(base.chains, base.since, strict=True)]
+    added_in = [dict(zip(*both, strict=True)) for both in zip(base.chains, base.added_in, strict=True)]
     valid = {  # excludes outdated replicas on servers that were dropped from a chain in the meantime
         (c.shard, m): c
-        for m, t in told.items()
+        for m, t in statuses.items()
         for c in t.copies
-        if c.shard < len(since) and t.of >= since[c.shard].get(m, math.inf)
+        if c.shard < len(added_in) and t.view_epoch >= added_in[c.shard].get(m, math.inf)
     }
     chains = [[m for m in chain if (shard, m) in valid] for shard, chain in enumerate(base.chains)]
     if empty := [shard for shard, chain in enumerate(chains) if not chain]:
-        gone = tuple(sorted(set(base.chains[empty[0]]) - told.keys())) or tuple(base.chains[empty[0]])
+        gone = tuple(sorted(set(base.chains[empty[0]]) - statuses.keys())) or tuple(base.chains[empty[0]])
         names = ", ".join(map(str, gone))
         holders = f"Server {names} held it and is" if len(gone) == 1 else f"Servers {names} held it and are"
         raise PeerLost(f"No replica of parameter shard {empty[0]} is left. {holders} gone.", gone)
     copies = list(valid.values())
-    top = max(max(c.version, c.joined) for c in copies)
-    if any(top not in (c.version, c.joined) for c in copies):
+    top = max(max(c.version, c.pending) for c in copies)
+    if any(top not in (c.version, c.pending) for c in copies):
         top -= 1  # some replica lacks this update, so no server has applied it
-    norm = norm_of(top, chains, valid, told)
-    fresh = rebalance_replicas(chains, sorted(told), replicas)
+    norm = norm_of(top, chains, valid, statuses)
+    fresh = rebalance_replicas(chains, sorted(statuses), replicas)
     order_by_load(chains, fresh)
     for shard, member in fresh:
-        since[shard][member] = epoch
-    held_since = [[since[shard][m] for m in chain] for shard, chain in enumerate(chains)]
-    ahead = max((told[m] for _, m in valid), key=lambda t: t.version)
-    closed = {*ahead.closed, *(c.batch for c in copies if c.joined == top > ahead.version)}
+        added_in[shard][member] = epoch
+    held_since = [[added_in[shard][m] for m in chain] for shard, chain in enumerate(chains)]
+    ahead = max((statuses[m] for _, m in valid), key=lambda t: t.version)
+    closed = {*ahead.closed, *(c.batch for c in copies if c.pending == top > ahead.version)}
     lowest = next(batch for batch in itertools.count(ahead.lowest) if batch not in closed)
     view = View(epoch, lead, chains, held_since)
-    return Decision(view, top, norm, fresh, lowest, sorted(batch for batch in closed if batch > lowest))
+    return ElectionOutcome(view, top, norm, fresh, lowest, sorted(batch for batch in closed if batch > lowest))
 
 
 def norm_of(
     version: int,
     chains: Sequence[Sequence[int]],
     valid: Mapping[tuple[int, int], CopyState],
-    told: Mapping[int, ServerStatus],
+    statuses: Mapping[int, ServerStatus],
 ) -> float:
     """Return the gradient norm of the update that produces ``version``.
 
     Use the norm recorded by a server that has applied the update. If no server has, combine the per-shard norms.
     """
-    applied = [told[m].norm for _, m in valid if told[m].version == version]
+    applied = [statuses[m].norm for _, m in valid if statuses[m].version == version]
     if applied:
         return applied[0]
-    joined = [
-        [valid[shard, m].square for m in chain if valid[shard, m].joined == version]
+    pending = [
+        [valid[shard, m].squared_norm for m in chain if valid[shard, m].pending == version]
         for shard, chain in enumerate(chains)
     ]
-    return math.sqrt(math.fsum(max(squares, default=0.0) for squares in joined))
+    return math.sqrt(math.fsum(max(squares, default=0.0) for squares in pending))
 
 
 def rebalance_replicas(chains: list[list[int]], servers: Sequence[int], replicas: int) -> list[tuple[int, int]]:
@@ -279,7 +279,7 @@ class Voter:
         """Whether this process may still act in its current view, meaning that it has not voted for a later epoch."""
         return self.promised == self.view.epoch
 
-    def grants(self, epoch: int, candidate: int, view: View, is_there: Callable[[int], bool]) -> bool:
+    def grants(self, epoch: int, candidate: int, view: View, is_reachable: Callable[[int], bool]) -> bool:
         """Decide whether to vote for ``candidate`` in ``epoch``, and record the vote if so.
 
         The vote is refused in these cases:
@@ -291,7 +291,7 @@ class Voter:
         """
         if epoch <= self.promised or view.epoch < self.view.epoch:
             return False
-        if candidate != view.lead and view.lead not in self.replaced and is_there(view.lead):
+        if candidate != view.lead and view.lead not in self.replaced and is_reachable(view.lead):
             return False
         self.promised = epoch
         return True

@@ -2,21 +2,21 @@
 
 A frame's metadata holds the message as msgpack with a fixed schema, and its payload holds tensors as raw bytes.
 
-    Sender        Receiver      Messages                               Replies
-    worker        coordinator   Join, Ask                              Welcome, Train, Evaluate, Finish, Moved
-    worker        server        Pull, Look, Push                       Values, Rows, Ack, Refused
-    coordinator   server        Close, Apply, Collect, Scored, Leave   Joined, State
-    server        next replica  Copy
-    server        new replica   State
-    candidate     all           Propose                                Grant, Deny
-    candidate     server        Install                                Ready
+    Sender       Receiver      Messages                              Replies
+    worker       coordinator   Join, Ask                             Welcome, Moved, an order (such as TrainOrder)
+    worker       server        Pull, PullRows, Push                  Values, RowValues, Ack, Rejection
+    coordinator  server        Close, Apply, Collect, Scored, Leave  UpdateReplicated, State
+    server       next replica  ForwardUpdate
+    server       new replica   State
+    candidate    all           Propose                               Grant, Deny
+    candidate    server        Install                               ViewInstalled
 
 Servers hold a pushed gradient until the coordinator closes its batch, which happens after the workers report that all
 servers have their pushes. All servers therefore apply the same local batches, exactly once and in the same order, and
 apply nothing from a rejected batch. Messages from another ``epoch`` are ignored (see membership.py).
 
-With a single server, a Push also acts as the Ask, and the Train in reply carries the current values. Each local batch
-then takes only one round trip.
+With a single server, a Push also acts as the Ask, and the TrainOrder in reply carries the current values. Each local
+batch then takes only one round trip.
 """
 
 from __future__ import annotations
@@ -30,17 +30,19 @@ from weft.patterns.parameter_server.membership import ServerStatus, View
 from weft.resilience.scoreboard import Scores
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag_field="op", tag=str.lower):
+class ProtocolMessage(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag_field="op", tag=str.lower
+):
     pass
 
 
-class Join(Message, frozen=True):
+class Join(ProtocolMessage, frozen=True):
     """A worker's request to join. ``model`` lists the name, shape and dtype of each parameter and buffer."""
 
     model: list[tuple[str, list[int], str]]
 
 
-class Welcome(Message, frozen=True):
+class Welcome(ProtocolMessage, frozen=True):
     """The coordinator's reply to ``Join``. The payload holds the model's frozen parameters and constant buffers."""
 
     view: View
@@ -55,8 +57,8 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         version: The oldest parameter version that the gradient was computed with.
         loss: The loss, summed over the local batch.
         weight: The number of examples in the local batch, as counted by the task.
-        drawn: The size of the global batch.
-        has: Whether the worker still has the parameters of shard 0.
+        global_batch_size: The size of the global batch.
+        has_parameters: Whether the worker still has the parameters of shard 0.
     """
 
     batch: int
@@ -64,11 +66,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     version: int
     loss: float
     weight: float
-    drawn: int
-    has: bool = True
+    global_batch_size: int
+    has_parameters: bool = True
 
 
-class Ask(Message, frozen=True):
+class Ask(ProtocolMessage, frozen=True):
     """A worker's request for more work, which also reports the work that it has just finished.
 
     After training, ``done`` is set. After evaluating, ``part`` is set and the payload holds the float64 metric sums.
@@ -80,25 +82,25 @@ class Ask(Message, frozen=True):
     number: int = 0  # identifies the evaluation
 
 
-class Train(Message, frozen=True):
+class TrainOrder(ProtocolMessage, frozen=True, tag="train"):
     """An order for a worker to compute the gradient of one local batch.
 
     Attributes:
         batch: The index of the global batch.
         share: The index of the local batch.
         version: The oldest parameter version that the worker may use.
-        given: The version of shard 0 that comes with this order, or -1 if the worker must pull that shard. The payload
-            holds the parameters, unless the worker already has this version.
+        included_version: The version of shard 0 that comes with this order, or -1 if the worker must pull that shard.
+            The payload holds the parameters, unless the worker already has this version.
     """
 
     epoch: int
     batch: int
     share: int
     version: int
-    given: int = -1
+    included_version: int = -1
 
 
-class Evaluate(Message, frozen=True):
+class EvaluateOrder(ProtocolMessage, frozen=True, tag="evaluate"):
     epoch: int
     number: int
     part: int
@@ -106,33 +108,33 @@ class Evaluate(Message, frozen=True):
     version: int
 
 
-class Finish(Message, frozen=True):
+class FinishOrder(ProtocolMessage, frozen=True, tag="finish"):
     pass
 
 
-class Pull(Message, frozen=True):
+class Pull(ProtocolMessage, frozen=True):
     """A worker's request for the parameters of a shard.
 
     Attributes:
         version: The oldest acceptable version. The server delays its reply until it has reached this version.
-        has: The version that the worker already has, or -1. If it is still current, the reply has no payload.
+        cached_version: The version that the worker has, or -1. If it is still current, the reply has no payload.
         exact: Whether to send the actual parameters even if the ``ahead`` option extrapolates them.
     """
 
     epoch: int
     shard: int
     version: int
-    has: int = -1
+    cached_version: int = -1
     exact: bool = False
 
 
-class Values(Message, frozen=True):
+class Values(ProtocolMessage, frozen=True):
     epoch: int
     shard: int
     version: int
 
 
-class Look(Message, frozen=True):
+class PullRows(ProtocolMessage, frozen=True, tag="look"):
     """A request for rows of a shard's sparse ``table``, at ``version`` or later.
 
     The payload holds ``count`` row indices as int64.
@@ -145,13 +147,13 @@ class Look(Message, frozen=True):
     count: int
 
 
-class Rows(Message, frozen=True):
+class RowValues(ProtocolMessage, frozen=True, tag="rows"):
     epoch: int
     shard: int
     table: int
 
 
-class Push(Message, frozen=True):
+class Push(ProtocolMessage, frozen=True):
     """A worker's gradients for one shard, from one local batch.
 
     The payload holds the dense gradients, followed by the int64 indices and the values of the sparse rows.
@@ -174,25 +176,25 @@ class Push(Message, frozen=True):
     done: Done | None = None
 
 
-class Refused(Message, frozen=True):
+class Rejection(ProtocolMessage, frozen=True, tag="refused"):
     why: str
 
 
-class Ack(Message, frozen=True):
+class Ack(ProtocolMessage, frozen=True):
     epoch: int
     shard: int
     batch: int
     share: int
 
 
-class Close(Message, frozen=True):
+class Close(ProtocolMessage, frozen=True):
     """An order for the servers to aggregate the gradients of a global batch into an update.
 
     Attributes:
         version: The parameter version that the update produces.
         shares: The local batches whose gradients are summed.
         factor: The factor that the sum is multiplied by.
-        wait: Whether servers confirm with Joined and wait for Apply, instead of applying the update immediately.
+        wait: Whether servers confirm with UpdateReplicated and wait for Apply, instead of applying it at once.
     """
 
     epoch: int
@@ -203,31 +205,31 @@ class Close(Message, frozen=True):
     wait: bool = False
 
 
-class Copy(Message, frozen=True):
+class ForwardUpdate(ProtocolMessage, frozen=True, tag="copy"):
     """A shard's aggregated gradient, which a server forwards to the next replica of that shard.
 
-    The payload has the same layout as in an uncompressed Push. ``square`` is the gradient's squared norm.
+    The payload has the same layout as in an uncompressed Push. ``squared_norm`` is the gradient's squared norm.
     """
 
     epoch: int
     shard: int
     version: int
     batch: int
-    square: float
+    squared_norm: float
     absent: list[int] = []
     rows: list[int] = []
 
 
-class Joined(Message, frozen=True):
+class UpdateReplicated(ProtocolMessage, frozen=True, tag="joined"):
     """A confirmation that all replicas of the shard have the update."""
 
     epoch: int
     shard: int
     version: int
-    square: float
+    squared_norm: float
 
 
-class Apply(Message, frozen=True):
+class Apply(ProtocolMessage, frozen=True):
     """An order to apply the pending update. ``norm`` is the gradient norm over all shards."""
 
     epoch: int
@@ -235,7 +237,7 @@ class Apply(Message, frozen=True):
     norm: float
 
 
-class Scored(Message, frozen=True):
+class Scored(ProtocolMessage, frozen=True):
     """A broadcast of the latest validation scores to the other servers.
 
     A server needs them to step a metric-based scheduler, and in case it later becomes the coordinator.
@@ -245,7 +247,7 @@ class Scored(Message, frozen=True):
     scores: Scores
 
 
-class Collect(Message, frozen=True):
+class Collect(ProtocolMessage, frozen=True):
     """A request for the state of a shard after ``version`` updates."""
 
     epoch: int
@@ -253,7 +255,7 @@ class Collect(Message, frozen=True):
     version: int
 
 
-class State(Message, frozen=True):
+class State(ProtocolMessage, frozen=True):
     """A shard's parameters and optimizer state, sent for a checkpoint or to initialize a new replica.
 
     ``tree`` is the structure of the state, encoded as JSON. ``tensors`` lists the name, shape and dtype of each tensor,
@@ -267,11 +269,11 @@ class State(Message, frozen=True):
     tensors: list[tuple[str, list[int], str]]
 
 
-class Leave(Message, frozen=True):
+class Leave(ProtocolMessage, frozen=True):
     """A notice that the run has ended."""
 
 
-class Busy(Message, frozen=True):
+class Busy(ProtocolMessage, frozen=True):
     """A notice that the coordinator is starting or finishing an evaluation or checkpoint.
 
     The coordinator sends no heartbeats while it is busy.
@@ -281,50 +283,50 @@ class Busy(Message, frozen=True):
     busy: bool
 
 
-class Misses(Message, frozen=True):
+class Unreachable(ProtocolMessage, frozen=True, tag="misses"):
     """A report to the coordinator that the sender cannot reach a server."""
 
     epoch: int
     member: int
 
 
-class Propose(Message, frozen=True):
+class Propose(ProtocolMessage, frozen=True):
     """A server's request for votes to become the coordinator of ``epoch``. ``view`` is that server's current view."""
 
     epoch: int
     view: View
 
 
-class Grant(Message, frozen=True):
+class Grant(ProtocolMessage, frozen=True):
     """A vote for the sender of a Propose. The voter promises to ignore messages from epochs before ``epoch``.
 
     Attributes:
         view: The voter's current view.
-        told: The voter's training progress if it is a server, or None if it is a worker.
+        status: The voter's training progress if it is a server, or None if it is a worker.
     """
 
     epoch: int
     view: View
-    told: ServerStatus | None = None
+    status: ServerStatus | None = None
 
 
-class Deny(Message, frozen=True):
+class Deny(ProtocolMessage, frozen=True):
     """A reply that rejects an election proposal, a new view, or a message from an outdated epoch.
 
     Attributes:
         promised: The highest epoch that the sender of this reply has voted for.
-        of: The epoch of its current view.
+        view_epoch: The epoch of its current view.
     """
 
     promised: int
-    of: int
+    view_epoch: int
 
 
-class Install(Message, frozen=True):
+class Install(ProtocolMessage, frozen=True):
     """An order from the winner of an election for a server to adopt the new view.
 
     All replicas move to ``version`` and discard any later update. ``scores`` are the newest validation scores of any
-    server. See ``Decision`` for the other fields.
+    server. See ``ElectionOutcome`` for the other fields.
     """
 
     view: View
@@ -336,11 +338,11 @@ class Install(Message, frozen=True):
     scores: Scores = Scores()
 
 
-class Ready(Message, frozen=True):
+class ViewInstalled(ProtocolMessage, frozen=True, tag="ready"):
     epoch: int
 
 
-class Moved(Message, frozen=True):
+class Moved(ProtocolMessage, frozen=True):
     """A notice to workers that they must switch to ``view`` and repeat their current work."""
 
     view: View
@@ -350,31 +352,31 @@ Any = (
     Join
     | Welcome
     | Ask
-    | Train
-    | Evaluate
-    | Finish
+    | TrainOrder
+    | EvaluateOrder
+    | FinishOrder
     | Pull
     | Values
-    | Look
-    | Rows
+    | PullRows
+    | RowValues
     | Push
-    | Refused
+    | Rejection
     | Ack
     | Close
-    | Copy
-    | Joined
+    | ForwardUpdate
+    | UpdateReplicated
     | Apply
     | Scored
     | Collect
     | State
     | Leave
     | Busy
-    | Misses
+    | Unreachable
     | Propose
     | Grant
     | Deny
     | Install
-    | Ready
+    | ViewInstalled
     | Moved
 )
 _encoder = msgspec.msgpack.Encoder()

@@ -19,7 +19,7 @@ from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.shard import Pushed, check_finite
-from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows, bytes_of, pack_rows
+from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, bytes_of, pack_rows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)
 POLL_INTERVAL_S = 0.25  # the interval at which a waiting worker checks for lost servers and stop requests
@@ -28,43 +28,43 @@ POLL_INTERVAL_S = 0.25  # the interval at which a waiting worker checks for lost
 class ServerConnection:
     """A worker's connection to all servers."""
 
-    def __init__(self, ctx: Context, own: Sequence[ShardLayout]) -> None:
+    def __init__(self, ctx: Context, layouts: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
         pattern = cast(ParameterServer, ctx.pattern)
-        self.endpoint, self.flats = ctx.elastic.endpoint, own
-        self.servers = range(ctx.world, ctx.world + len(own))
+        self.endpoint, self.layouts = ctx.elastic.endpoint, layouts
+        self.servers = range(ctx.world, ctx.world + len(layouts))
         self.voter = Voter(first_view(self.servers, pattern.replicas))
         self.detect_s = pattern.detect_s if pattern.replicas > 1 else self.endpoint.deadline_s
         self.replicated = pattern.replicas > 1
-        self.votes = not ctx.elastic.is_joiner
+        self.can_vote = not ctx.elastic.is_joiner
         self.is_leaving = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
-        self.pushes = shard_compressors(ctx, pattern.compress, own)
-        self.reads = shard_compressors(ctx, pattern.compress_values, own)
+        self.pushes = shard_compressors(ctx, pattern.compress, layouts)
+        self.reads = shard_compressors(ctx, pattern.compress_values, layouts)
         self.rank = ctx.rank
-        self.buffers = [SendBufferPool(self.endpoint, flat.nbytes) for flat in own]
+        self.buffers = [SendBufferPool(self.endpoint, flat.nbytes) for flat in layouts]
         self.grads: list[Bytes] = []
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}
         self.seq = self.bytes_sent = self.messages = 0
-        self.over = False  # the coordinator has disconnected without an error
-        self.is_welcome = False
-        self.forget()
+        self.has_ended = False  # the coordinator has disconnected without an error
+        self.has_joined = False
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard all pulled parameters and their receive buffers, and reset the heartbeat timeouts.
 
         The buffers cannot be reused after a failover, because a replaced server may still write to them.
         """
         self.values: dict[int, Bytes] = {}  # the received values by shard, possibly in the server's shared memory
         self.lent: set[int] = set()  # the shards whose values are in shared memory
-        self._taken: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
+        self._receive_buffers: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
         self.invalidate()
         for server in self.servers:
             self.endpoint.patience[server] = self.detect_s
 
     def invalidate(self) -> None:
         """Mark the local values of all shards as outdated, so that they are pulled again."""
-        self.has = [-1] * len(self.flats)
+        self.versions = [-1] * len(self.layouts)
 
     @property
     def view(self) -> View:
@@ -90,9 +90,9 @@ class ServerConnection:
         return sending
 
     @property
-    def looks(self) -> bool:
+    def must_poll(self) -> bool:
         """Whether the worker must wake up periodically while waiting, to check for a failover or a stop request."""
-        return self.replicated or not self.votes
+        return self.replicated or not self.can_vote
 
     def receive_message(self) -> tuple[int, Any]:
         """Wait for the next message of the current epoch, and return ``(sender, message)``.
@@ -101,7 +101,7 @@ class ServerConnection:
         """
         while True:
             try:
-                event = self.endpoint.recv_any(POLL_INTERVAL_S if self.looks else None, self._place)
+                event = self.endpoint.recv_any(POLL_INTERVAL_S if self.must_poll else None, self._place)
             except DeadlineExceeded:
                 if self.is_leaving():
                     raise RunEnded from None
@@ -109,10 +109,10 @@ class ServerConnection:
                 continue  # unresponsive servers are reported separately, by a Silent event
             if event.peer not in self.servers:
                 continue
-            if isinstance(event, Joined) and self.votes:
+            if isinstance(event, Joined) and self.can_vote:
                 self.voter.replaced.add(event.peer)
-            if isinstance(event, Lost) and self.is_over(event):
-                return event.peer, m.Finish()
+            if isinstance(event, Lost) and self.on_lost(event):
+                return event.peer, m.FinishOrder()
             if isinstance(event, Silent) and not self.replicated:
                 raise DeadlineExceeded(
                     f"Server {event.peer} sent no heartbeat for {event.seconds:.0f} s.", (event.peer,)
@@ -121,33 +121,33 @@ class ServerConnection:
                 message = m.decode(event.head.meta)
                 if isinstance(message, BETWEEN_EPOCHS):
                     self.vote(event.peer, message)
-                elif isinstance(message, m.Welcome) and self.is_welcome:
+                elif isinstance(message, m.Welcome) and self.has_joined:
                     continue  # a duplicate reply from a previous coordinator
                 elif getattr(message, "epoch", self.epoch) == self.epoch:
                     return event.peer, message
 
-    def is_over(self, lost: Lost) -> bool:
+    def on_lost(self, lost: Lost) -> bool:
         self.reasons[lost.peer] = lost.reason if lost.error is None else str(lost.error)
         # otherwise a replica takes over, or the launcher ends the run
         if lost.error is not None and not self.replicated:
             raise lost.error
         if lost.error is None and lost.left and lost.peer == self.view.lead:
-            self.over = True
+            self.has_ended = True
         elif not (lost.left or self.replicated):
             raise PeerLost(f"Server {lost.peer} is gone ({lost.reason}).", (lost.peer,))
-        return self.over
+        return self.has_ended
 
     def is_reachable(self, server: int) -> bool:
         return server in self.endpoint.peers and server not in self.endpoint.silent
 
     def check_failover(self) -> None:
         """Raise PeerLost if a server is unreachable and no replica has taken over within the timeout."""
-        there = set(self.endpoint.peers) - self.endpoint.silent
-        gone = sorted(self.view.servers - there)
+        reachable = set(self.endpoint.peers) - self.endpoint.silent
+        gone = sorted(self.view.servers - reachable)
         if not (self.replicated and gone):
             self.gone_since = None
             return
-        if not self.votes:  # a replacement server does not know the addresses of workers that joined later
+        if not self.can_vote:  # a replacement server does not know the addresses of workers that joined later
             self.endpoint.reach(gone)
         self.gone_since = self.gone_since or time.monotonic()
         if time.monotonic() - self.gone_since > self.endpoint.deadline_s:
@@ -156,15 +156,15 @@ class ServerConnection:
 
     def vote(self, peer: int, message: m.Propose | m.Moved | m.Busy) -> None:
         if isinstance(message, m.Propose):
-            if self.votes and self.voter.grants(message.epoch, peer, message.view, self.is_reachable):
+            if self.can_vote and self.voter.grants(message.epoch, peer, message.view, self.is_reachable):
                 self.send(peer, m.Grant(message.epoch, self.view))
             else:
                 self.send(peer, m.Deny(self.voter.promised, self.epoch))
         elif isinstance(message, m.Busy):
             self.endpoint.patience[peer] = self.endpoint.deadline_s if message.busy else self.detect_s
         elif self.voter.adopts(message.view):
-            self.forget()
-            if not self.votes:
+            self.reset()
+            if not self.can_vote:
                 self.endpoint.reach(self.view.servers, self.endpoint.deadline_s)
             raise ViewChanged
 
@@ -173,68 +173,68 @@ class ServerConnection:
         if not head.payload_bytes:
             return []
         expected = self._expected_bytes(message)
-        is_old = isinstance(message, m.Rows) and message.epoch != self.epoch and self._may_be_rows(message, head)
+        is_old = isinstance(message, m.RowValues) and message.epoch != self.epoch and self._may_be_rows(message, head)
         if head.payload_bytes != expected and not is_old:
             raise CommError(
                 f"The {type(message).__name__} message from server {head.sender} has {head.payload_bytes} payload "
                 f"bytes instead of {expected}.",
                 (head.sender,),
             )
-        if isinstance(message, m.Values | m.Train) and message.epoch == self.epoch:
+        if isinstance(message, m.Values | m.TrainOrder) and message.epoch == self.epoch:
             shard = message.shard if isinstance(message, m.Values) else 0
             self.lent.discard(shard)
             if self.reads:
                 self.values[shard] = np.empty(head.payload_bytes, np.uint8)
                 return [self.values[shard].data]
-            if head.lent is not None and self.flats[shard].holds(head.lent):
+            if head.lent is not None and self.layouts[shard].holds(head.lent):
                 self.values[shard] = np.frombuffer(head.lent, np.uint8)
                 self.lent.add(shard)
                 return [head.lent]
-            if shard not in self._taken:
-                self._taken[shard] = self.flats[shard].memory()
-            self.values[shard] = self._taken[shard]
+            if shard not in self._receive_buffers:
+                self._receive_buffers[shard] = self.layouts[shard].memory()
+            self.values[shard] = self._receive_buffers[shard]
             return [self.values[shard].data]
         memory = np.empty(head.payload_bytes, np.uint8)
-        if isinstance(message, m.Rows) and message.epoch == self.epoch:
+        if isinstance(message, m.RowValues) and message.epoch == self.epoch:
             self.rows = memory
         if isinstance(message, m.Welcome):
             self.welcome = memory
         return [memory.data]
 
     def _expected_bytes(self, message: m.Any) -> int:
-        if isinstance(message, m.Values) and 0 <= message.shard < len(self.flats):
+        if isinstance(message, m.Values) and 0 <= message.shard < len(self.layouts):
             return self._values_bytes(message.shard)
-        if isinstance(message, m.Train) and message.given >= 0:
+        if isinstance(message, m.TrainOrder) and message.included_version >= 0:
             return self._values_bytes(0)
-        if isinstance(message, m.Rows):
-            return self.looked_bytes
+        if isinstance(message, m.RowValues):
+            return self.expected_row_bytes
         return self.welcome_bytes if isinstance(message, m.Welcome) else 0
 
-    def _may_be_rows(self, rows: m.Rows, head: Head) -> bool:
+    def _may_be_rows(self, rows: m.RowValues, head: Head) -> bool:
         """Return True if the payload size is plausible for a late reply to a lookup sent before a failover."""
-        if not 0 <= rows.shard < len(self.flats) or not 0 <= rows.table < len(self.flats[rows.shard].tables):
+        if not 0 <= rows.shard < len(self.layouts) or not 0 <= rows.table < len(self.layouts[rows.shard].tables):
             return False
-        table = self.flats[rows.shard].tables[rows.table]
+        table = self.layouts[rows.shard].tables[rows.table]
         count, rest = divmod(head.payload_bytes, table.row_bytes)
         return not rest and count <= table.piece.size
 
     def _values_bytes(self, shard: int) -> int:
-        return self.reads[shard].at(0) if self.reads else self.flats[shard].nbytes
+        return self.reads[shard].packed_bytes(0) if self.reads else self.layouts[shard].nbytes
 
-    def read_of(self, shard: int) -> Bytes:
+    def pop_values(self, shard: int) -> Bytes:
         """Remove and return the received values of a shard, decompressing them if necessary."""
-        came = self.values.pop(shard)
+        received = self.values.pop(shard)
         if not self.reads:
-            return came
-        memory = self._taken.setdefault(shard, self.flats[shard].memory())
-        self.reads[shard].unpack(came, memory, 0, 0)
+            return received
+        memory = self._receive_buffers.setdefault(shard, self.layouts[shard].memory())
+        self.reads[shard].unpack(received, memory, 0, 0)
         return memory
 
     def expect(self, kinds: type | tuple[type, ...]) -> Any:
         server, message = self.receive_message()
-        if isinstance(message, m.Finish) and not isinstance(message, kinds):
+        if isinstance(message, m.FinishOrder) and not isinstance(message, kinds):
             raise RunEnded
-        if isinstance(message, m.Refused):
+        if isinstance(message, m.Rejection):
             raise CommError(f"Server {server} rejected the request: {message.why}", (server,))
         if not isinstance(message, kinds):
             raise CommError(f"Server {server} sent an unexpected {type(message).__name__} message.", (server,))
@@ -249,7 +249,7 @@ class ServerConnection:
         the result.
         """
         self.welcome, self.welcome_bytes = np.empty(0, np.uint8), nbytes
-        if not self.votes and not self.view.servers & set(self.endpoint.peers):
+        if not self.can_vote and not self.view.servers & set(self.endpoint.peers):
             raise RunEnded  # the run ended while this worker was starting
         while True:
             try:
@@ -257,87 +257,97 @@ class ServerConnection:
                 self.expect(m.Welcome)
             except ViewChanged:
                 continue
-            self.is_welcome = True
+            self.has_joined = True
             return self.welcome
 
-    def ask(self, result: m.Done | Part | None) -> m.Train | m.Evaluate | m.Finish:
+    def ask(self, result: m.Done | EvaluationResult | None) -> m.TrainOrder | m.EvaluateOrder | m.FinishOrder:
         """Report the ``result`` of the previous order to the coordinator, and wait for the next order."""
-        if isinstance(result, Part):
+        if isinstance(result, EvaluationResult):
             self.send(self.view.lead, m.Ask(self.epoch, None, result.part, result.number), [result.sums])
-        elif result is None or len(self.flats) > 1:  # a single server takes the push as the request
+        elif result is None or len(self.layouts) > 1:  # a single server takes the push as the request
             self.send(self.view.lead, m.Ask(self.epoch, result))
         if self.is_leaving():  # the finished work is reported, and other workers take over the rest
             raise RunEnded
-        return cast(m.Train | m.Evaluate | m.Finish, self.expect((m.Train, m.Evaluate, m.Finish)))
+        return cast(
+            m.TrainOrder | m.EvaluateOrder | m.FinishOrder, self.expect((m.TrainOrder, m.EvaluateOrder, m.FinishOrder))
+        )
 
-    def pull(self, version: int, given: int = -1, exact: bool = False) -> list[int]:
+    def pull(self, version: int, included_version: int = -1, exact: bool = False) -> list[int]:
         """Fetch the parameters into ``values``, and return the indices of the shards that were received.
 
         Args:
             version: The oldest acceptable parameter version.
-            given: The version of shard 0 if it arrived with the training order, or -1 if it must be fetched too.
+            included_version: The version of shard 0 if it arrived with the order, or -1 if it must be fetched too.
             exact: Whether to fetch the actual parameters even if the ``ahead`` option extrapolates them.
         """
-        asked = range(1 if given >= 0 else 0, len(self.flats))
+        asked = range(1 if included_version >= 0 else 0, len(self.layouts))
         if exact:
             self.invalidate()
         for shard in asked:
-            self.send(self.view.chains[shard][0], m.Pull(self.epoch, shard, version, self.has[shard], exact))
+            self.send(self.view.chains[shard][0], m.Pull(self.epoch, shard, version, self.versions[shard], exact))
         for _ in asked:
             values = self.expect(m.Values)
-            self.has[values.shard] = values.version
+            self.versions[values.shard] = values.version
         if exact:
             self.invalidate()
-        if given >= 0:
-            self.has[0] = given
+        if included_version >= 0:
+            self.versions[0] = included_version
         return sorted(self.values)
 
-    def begin(self) -> list[Bytes]:
+    def gradient_buffers(self) -> list[Bytes]:
         """Return a free gradient buffer for each shard. The previous buffers may still be in use by the servers."""
         self.grads = [buffers.take() for buffers in self.buffers]
         return self.grads
 
-    def look(self, shard: int, table: int, places: torch.Tensor, version: int) -> torch.Tensor:
+    def pull_rows(self, shard: int, table: int, indices: torch.Tensor, version: int) -> torch.Tensor:
         """Fetch rows of a sparse table from its server.
 
-        ``places`` holds K row indices, and the result has shape (K, width).
+        ``indices`` holds K row indices, and the result has shape (K, width).
         """
-        own = self.flats[shard].tables[table]
-        self.looked_bytes = len(places) * own.row_bytes
-        look = m.Look(self.epoch, shard, version, table, len(places))
-        self.send(self.view.chains[shard][0], look, [bytes_of(places)])
-        self.expect(m.Rows)
-        return torch.from_numpy(self.rows).view(own.dtype).view(len(places), own.width)
+        sparse_table = self.layouts[shard].tables[table]
+        self.expected_row_bytes = len(indices) * sparse_table.row_bytes
+        request = m.PullRows(self.epoch, shard, version, table, len(indices))
+        self.send(self.view.chains[shard][0], request, [bytes_of(indices)])
+        self.expect(m.RowValues)
+        return torch.from_numpy(self.rows).view(sparse_table.dtype).view(len(indices), sparse_table.width)
 
-    def push(self, done: m.Done, absent: Sequence[list[int]], rows: Sequence[Sequence[SparseRows]]) -> None:
+    def push(self, done: m.Done, absent: Sequence[list[int]], rows: Sequence[Sequence[IndexedRows]]) -> None:
         """Send the dense gradients in ``self.grads`` and the sparse gradients in ``rows`` to the servers.
 
         With a single server, the push also serves as the request for more work.
         """
-        alone = len(self.flats) == 1
+        is_single_server = len(self.layouts) == 1
         for shard, memory in enumerate(self.grads):
             counts, sparse = pack_rows(rows[shard])
-            told = done if alone else None
+            report = done if is_single_server else None
             push = m.Push(
-                self.epoch, shard, done.batch, done.share, self.has[shard], done.weight, absent[shard], counts, told
+                self.epoch,
+                shard,
+                done.batch,
+                done.share,
+                self.versions[shard],
+                done.weight,
+                absent[shard],
+                counts,
+                report,
             )
             sent = memory
             if self.pushes:
-                check_finite(self.flats[shard], Pushed(memory, 0, done.weight, self.rank), done.batch)
+                check_finite(self.layouts[shard], Pushed(memory, 0, done.weight, self.rank), done.batch)
                 sent = self.pushes[shard].pack(memory, done.batch, done.share, feedback=True)
             sending = self.send(self.view.chains[shard][0], push, [sent.data, *sparse])
             if sending is not None and sent is memory:
                 self.buffers[shard].sent(memory, sending)
             self.buffers[shard].leave(memory)
         for shard in self.lent:
-            self.has[shard] = -1
+            self.versions[shard] = -1
         self.lent.clear()
-        if not alone:
-            for _ in self.flats:
+        if not is_single_server:
+            for _ in self.layouts:
                 self.expect(m.Ack)
 
 
-class Part(NamedTuple):
+class EvaluationResult(NamedTuple):
     """A worker's metric sums for one part of the validation set. ``number`` identifies the evaluation."""
 
     number: int

@@ -24,7 +24,7 @@ from weft.patterns.parameter_server.coordination.replication import Replication
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.message_validation import GRADIENTS
 from weft.patterns.parameter_server.serving.server import Handlers, Server
-from weft.patterns.parameter_server.tensor_layout import flats
+from weft.patterns.parameter_server.tensor_layout import shard_layouts
 
 TICK_S = 0.5  # the interval at which an idle server checks for a stop request
 UNSETTLED_TICK_S = 0.02  # the same interval during a failover
@@ -50,15 +50,21 @@ class ServerProcess:
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
-        self.server = Server(ctx, flats(pattern, ctx.facts))
+        self.server = Server(ctx, shard_layouts(pattern, ctx.facts))
         self.coordinator: Coordinator | None = None
         self.replication: Replication | None = None
-        self.handlers: Handlers = {m.Push: self.on_push, **self.server.handlers}
+        self.handlers: Handlers = {
+            m.Push: self.on_push,
+            **self.server.handlers,
+        }
         if pattern.replicas > 1 or ctx.rank == ctx.world:
-            self.coordinator = Coordinator(self.server, self.turn, self.may_lead)
-            self.handlers |= {m.Join: self.on_join, **self.coordinator.handlers}
+            self.coordinator = Coordinator(self.server, self.poll, self.may_lead)
+            self.handlers |= {
+                m.Join: self.on_join,
+                **self.coordinator.handlers,
+            }
             if pattern.replicas > 1:
-                self.replication = Replication(self.server, self.coordinator, self.take)
+                self.replication = Replication(self.server, self.coordinator, self.dispatch)
                 self.handlers |= self.replication.handlers
 
     def run(self) -> Iterator[SafePoint]:
@@ -66,16 +72,16 @@ class ServerProcess:
         server = self.server
         coordinator = self.coordinator
         if coordinator is None:
-            server.built.release()  # only the coordinator reassembles the full model
+            server.full_model.release()  # only the coordinator reassembles the full model
         if self.replication is not None and self.replication.is_blank:
             self.replication.rejoin()
         try:
-            while not server.left:
+            while not server.has_ended:
                 if coordinator is None or not coordinator.leads:
                     yield from self.follow()
                     continue
                 yield from coordinator.lead()
-                if coordinator.leads and not server.left:  # otherwise another server has taken over
+                if coordinator.leads and not server.has_ended:  # otherwise another server has taken over
                     coordinator.finish()
                     return
         except GeneratorExit:
@@ -86,24 +92,24 @@ class ServerProcess:
     def follow(self) -> Iterator[SafePoint]:
         """Handle one event while another server coordinates, and yield a safe point if an update was applied."""
         version = self.server.version
-        self.turn()
+        self.poll()
         if self.server.version > version:
             if self.coordinator is not None:
                 checkpoint = self.coordinator.checkpoint
                 checkpoint.follow(min(self.server.version, checkpoint.position + CATCH_UP_BATCHES))
-            yield self.server.point()
+            yield self.server.safe_point()
 
     def may_lead(self) -> bool:
         return self.replication is None or self.replication.is_in_force
 
     # -- messages
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Wait briefly for the next event and serve it, then run the periodic checks."""
         coordinator = self.coordinator
         replication = self.replication
         waits_s = [TICK_S]
-        if replication is not None and not replication.succession.is_settled:
+        if replication is not None and not replication.elections.is_settled:
             waits_s = [UNSETTLED_TICK_S]
         if coordinator is not None:
             waits_s += coordinator.presence.waits(time.monotonic())
@@ -114,30 +120,37 @@ class ServerProcess:
             coordinator.assign_work()  # a worker may have recovered, or waited long enough
             coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
         if replication is not None:
-            replication.succession.tend()
-            self.take_own_messages()
+            replication.elections.tick()
+            self.dispatch_own_messages()
 
     def receive(self, timeout_s: float) -> None:
-        self.take_own_messages()
+        self.dispatch_own_messages()
         try:
             event = self.server.endpoint.recv_any(timeout_s, self.place)
         except DeadlineExceeded:
             return
         if isinstance(event, Arrival):
-            self.take(event.peer, m.decode(event.head.meta), event.payload)
+            message = m.decode(event.head.meta)
+            self.dispatch(event.peer, message, event.payload)
         elif isinstance(event, Lost):
             self.on_lost(event)
         elif isinstance(event, Joined):
             self.on_connect(event.peer)
         elif isinstance(event, Silent):
             self.on_silent(event)
-        self.take_own_messages()
+        self.dispatch_own_messages()
 
-    def take_own_messages(self) -> None:
+    def dispatch_own_messages(self) -> None:
         while self.server.outbox.to_self:
-            self.take(self.server.rank, self.server.outbox.to_self.popleft(), ())
+            message = self.server.outbox.to_self.popleft()
+            self.dispatch(self.server.rank, message, payload=())
 
-    def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
+    def dispatch(
+        self,
+        peer: int,
+        message: m.Any,
+        payload: Sequence[memoryview],
+    ) -> None:
         """Pass a message to its handler, unless it belongs to another epoch."""
         if self.replication is not None and self.replication.defer_if_early(peer, message, payload):
             return
@@ -162,7 +175,10 @@ class ServerProcess:
         message = m.decode(head.meta)
         why = self.refusal(message, head)
         if why:
-            raise CommError(f"{why} (message type {type(message).__name__})", (head.sender,))
+            raise CommError(
+                f"{why} (message type {type(message).__name__})",
+                (head.sender,),
+            )
         if isinstance(message, GRADIENTS):
             return self.server.gradients.place(message, head)
         if not head.payload_bytes:
@@ -182,15 +198,22 @@ class ServerProcess:
             why = self.coordinator.refusal(message, head.sender)
         return why or self.server.refusal(message, head.sender)
 
-    def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
+    def on_push(
+        self,
+        peer: int,
+        push: m.Push,
+        memory: Bytes,
+        row_memory: Bytes,
+    ) -> None:
         """Store a worker's gradients and acknowledge them.
 
         If the push includes a completion report, handle it as a request for more work instead of sending an Ack.
         """
-        if not self.server.hold(peer, push, memory, row_memory):
+        if not self.server.store_gradient(peer, push, memory, row_memory):
             return
         if self.coordinator is not None and push.done is not None:
-            self.handlers[m.Ask](peer, m.Ask(push.epoch, push.done), ())
+            ask = m.Ask(push.epoch, push.done)
+            self.handlers[m.Ask](peer, ask, ())
         else:
             ack = m.Ack(
                 epoch=self.server.epoch,
@@ -215,13 +238,13 @@ class ServerProcess:
 
     def on_connect(self, peer: int) -> None:
         if self.replication is not None:
-            self.replication.succession.on_connect(peer)
+            self.replication.elections.on_connect(peer)
         if peer not in self.server.servers and self.receives_workers:
             self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # the view may have changed since the start
 
     def on_lost(self, lost: Lost) -> None:
-        if self.replication is not None and self.replication.has_missed_the_end(lost):
-            self.server.left = True
+        if self.replication is not None and self.replication.has_missed_end(lost):
+            self.server.has_ended = True
             return
         self.server.forget(lost)
         if lost.peer not in self.server.servers:

@@ -20,7 +20,7 @@ from weft.errors import Incompatible, TaskError
 from weft.patterns.context import Context
 from weft.patterns.facts import Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows, pieces_with_widths
+from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
 from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.exchange import trainable
@@ -63,7 +63,7 @@ class Pushed:
     weight: float
     worker: int
     absent: frozenset[int] = frozenset()
-    rows: Sequence[SparseRows] = ()  # by table
+    rows: Sequence[IndexedRows] = ()  # by table
 
 
 class FullModel:
@@ -119,64 +119,66 @@ class FullModel:
 class ShardCopy:
     """One server's replica of a shard, with the optimizer that updates it."""
 
-    def __init__(self, built: FullModel, flat: ShardLayout, pattern: ParameterServer) -> None:
+    def __init__(self, full_model: FullModel, flat: ShardLayout, pattern: ParameterServer) -> None:
         self.flat, self.pattern = flat, pattern
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
-        self.given = built.params
+        self.optimizer_params = full_model.params
         if pattern.servers > 1:
-            self.given = {n: nn.Parameter(p.detach()) for n, p in built.params.items()}
+            self.optimizer_params = {n: nn.Parameter(p.detach()) for n, p in full_model.params.items()}
         # The task may have kept a reference to its model, and take the optimizer's parameters from there.
-        with replaced_parameters(built.model, {id(built.params[n]): p for n, p in self.given.items()}):
-            self.optimizer, self.schedule = built.optimizer(self.given)
+        with replaced_parameters(
+            full_model.model, {id(full_model.params[n]): p for n, p in self.optimizer_params.items()}
+        ):
+            self.optimizer, self.schedule = full_model.optimizer(self.optimizer_params)
         if pattern.servers > 1 and has_hooks(self.optimizer):
             raise Incompatible(
                 f"{type(self.optimizer).__name__} has hooks, which would only see one server's shard of the "
                 "parameters. Use servers=1."
             )
-        self.seed, self.step_draws = built.seed, built.step_draws
+        self.seed, self.step_draws = full_model.seed, full_model.step_draws
         first = next(iter(flat.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
-        self.version = built.version
-        self.square = 0.0  # the squared norm of the pending or last applied gradient
-        self.buffers = SendBufferPool(built.endpoint, flat.nbytes)
+        self.version = full_model.version
+        self.squared_norm = 0.0  # the squared norm of the pending or last applied gradient
+        self.buffers = SendBufferPool(full_model.endpoint, flat.nbytes)
         self.memory = self.buffers.take()
         self.values, self.running = flat.views(self.memory)
-        self._take_pieces(built)
+        self._take_pieces(full_model)
         self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
         self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
         self.take(flat.memory(), frozenset(), [])
 
     @torch.no_grad()
-    def _take_pieces(self, built: FullModel) -> None:
+    def _take_pieces(self, full_model: FullModel) -> None:
         """Copy this shard's parameter slices from the full model, and restrict the optimizer and its state to them."""
-        shapes = {n: p.shape for n, p in built.params.items()}
+        shapes = {n: p.shape for n, p in full_model.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
         for piece, values in zip(self.flat.pieces, self.values, strict=True):
-            whole = built.params[piece.name]
+            whole = full_model.params[piece.name]
             values.copy_(whole.reshape(-1)[piece.start : piece.stop])
             is_whole = piece.size == whole.numel()
-            self.stepped[piece.name] = self.given[piece.name]
-            self.given[piece.name].data = values.view(whole.shape) if is_whole else values
+            self.stepped[piece.name] = self.optimizer_params[piece.name]
+            self.optimizer_params[piece.name].data = values.view(whole.shape) if is_whole else values
         self.tables = []
         for piece, _, _ in self.flat.tables:
-            whole = built.params[piece.name]
+            whole = full_model.params[piece.name]
             self.tables.append(whole[piece.start : piece.stop].detach().clone())
-            self.stepped[piece.name] = self.given[piece.name]
-            self.given[piece.name].data = self.tables[-1]
-        buffers = dict(built.model.named_buffers())
+            self.stepped[piece.name] = self.optimizer_params[piece.name]
+            self.optimizer_params[piece.name].data = self.tables[-1]
+        buffers = dict(full_model.model.named_buffers())
         for fact, running in zip(self.flat.running, self.running, strict=True):
             running.copy_(buffers[fact.name].reshape(-1))
-        for name, p in self.given.items():
+        for name, p in self.optimizer_params.items():
             if name not in self.stepped:
                 p.data = p.data.new_empty(0)  # it belongs to another shard
                 self.optimizer.state.pop(p, None)
-        for group, members in zip(self.optimizer.param_groups, built.groups, strict=True):
+        for group, members in zip(self.optimizer.param_groups, full_model.groups, strict=True):
             group["params"] = [self.stepped[n] for n in members if n in self.stepped]
         for piece, width in pieces_with_widths(self.flat):
             p, numel = self.stepped[piece.name], shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
-                own = cut(self.optimizer.state[p], piece.start * width, piece.stop * width)
+                own = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
                 self.optimizer.state[p] = {k: v.view(p.shape) if is_per_element(k, v) else v for k, v in own.items()}
 
     # -- versions
@@ -248,10 +250,10 @@ class ShardCopy:
 
     # -- updates
 
-    def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[SparseRows]) -> None:
+    def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[IndexedRows]) -> None:
         """Set the aggregated gradient for the next step. ``absent`` lists the pieces without a gradient."""
-        self.joined, self.absent, self.rows = memory, absent, list(rows)
-        self.grads, self.joined_running = self.flat.views(memory)
+        self.gradient_memory, self.absent, self.rows = memory, absent, list(rows)
+        self.grads, self.averaged_running = self.flat.views(memory)
         self.summed = self.grads  # the gradient of each piece that the next step uses
 
     @torch.no_grad()
@@ -260,8 +262,8 @@ class ShardCopy:
 
         The gradients are summed in the given order, and the sum is multiplied by ``factor``.
         """
-        self._join_running(pushed)
-        self.rows = [self._joined_rows(k, pushed, factor) for k in range(len(self.tables))]
+        self._average_running(pushed)
+        self.rows = [self._aggregate_rows(k, pushed, factor) for k in range(len(self.tables))]
         self.absent = frozenset.intersection(*(each.absent for each in pushed))
         self.summed = self._summed(pushed, factor)
 
@@ -275,7 +277,7 @@ class ShardCopy:
         late = [dc and each.version < self.version for each in pushed]
         if len(pushed) == 1 and alone and not late[0] and scales[0] * factor == 1.0:
             return self.flat.views(pushed[0].memory)[0]
-        targets, now = self.flat.parameters(self.joined), self.flat.parameters(self.memory)
+        targets, now = self.flat.parameters(self.gradient_memory), self.flat.parameters(self.memory)
         given = [self.flat.parameters(each.memory) for each in pushed]
         read = [
             self.flat.parameters(self.versions[each.version]) if is_late else now
@@ -296,23 +298,23 @@ class ShardCopy:
                     target[part].mul_(factor)
         return self.grads
 
-    def _joined_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> SparseRows:
+    def _aggregate_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> IndexedRows:
         """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
-        places = torch.cat([each.rows[k].places for each in pushed])
+        indices = torch.cat([each.rows[k].indices for each in pushed])
         values = torch.cat([each.rows[k].values * self._scale(each) for each in pushed])
         shape = (len(self.tables[k]), self.flat.tables[k].width)
-        grad = torch.sparse_coo_tensor(places[None], values * factor, shape, check_invariants=False).coalesce()
-        return SparseRows(grad._indices()[0], grad._values())
+        grad = torch.sparse_coo_tensor(indices[None], values * factor, shape, check_invariants=False).coalesce()
+        return IndexedRows(grad._indices()[0], grad._values())
 
     def _scale(self, pushed: Pushed) -> float:
         return 1.0 / (self.version - pushed.version + 1) if self.pattern.correction == "rate" else 1.0
 
-    def _join_running(self, pushed: Sequence[Pushed]) -> None:
+    def _average_running(self, pushed: Sequence[Pushed]) -> None:
         if not self.flat.running:
             return
         given = [(self.flat.views(each.memory)[1], each.weight) for each in pushed]
         total = sum(weight for _, weight in given)
-        for k, joined in enumerate(self.joined_running):
+        for k, joined in enumerate(self.averaged_running):
             if joined.is_floating_point():
                 joined.zero_()
                 for buffers, weight in given:
@@ -320,17 +322,17 @@ class ShardCopy:
             else:
                 joined.copy_(torch.stack([buffers[k] for buffers, weight in given if weight or not total]).amax(0))
 
-    def measure(self) -> None:
-        """Store the squared norm of the aggregated gradient in ``square``."""
-        numbers = [grad for k, grad in enumerate(self.grads) if k not in self.absent]
-        numbers += [rows.values for rows in self.rows]
-        self.square = math.fsum(float(torch.linalg.vector_norm(n, dtype=torch.float64)) ** 2 for n in numbers)
+    def compute_norm(self) -> None:
+        """Store the squared norm of the aggregated gradient in ``squared_norm``."""
+        values = [grad for k, grad in enumerate(self.grads) if k not in self.absent]
+        values += [rows.values for rows in self.rows]
+        self.squared_norm = math.fsum(float(torch.linalg.vector_norm(n, dtype=torch.float64)) ** 2 for n in values)
 
     @torch.no_grad()
     def step(self, scale: float = 1.0) -> None:
         """Run one optimizer step with the aggregated gradient, multiplied by ``scale``."""
         if scale != 1.0:
-            for target in self.flat.parameters(self.joined):
+            for target in self.flat.parameters(self.gradient_memory):
                 target.mul_(scale)
         self._copy_on_write()
         for k, (piece, grad) in enumerate(zip(self.flat.pieces, self.summed, strict=True)):
@@ -340,7 +342,7 @@ class ShardCopy:
             p = self.stepped[piece.name]
             values = (rows.values if scale == 1.0 else rows.values * scale).view(-1, *p.shape[1:])
             p.grad = torch.sparse_coo_tensor(
-                rows.places[None], values, p.shape, is_coalesced=True, check_invariants=False
+                rows.indices[None], values, p.shape, is_coalesced=True, check_invariants=False
             )
         with optimizer_step_rng(self.seed, self.version, *self.part) if self.step_draws else nullcontext():
             self.optimizer.step()
@@ -350,7 +352,7 @@ class ShardCopy:
         self.summed = self.grads
         if self.schedule is not None:
             self.schedule.step()
-        for running, joined in zip(self.running, self.joined_running, strict=True):
+        for running, joined in zip(self.running, self.averaged_running, strict=True):
             running.copy_(joined)
         self.version += 1
 
@@ -393,32 +395,32 @@ class ShardCopy:
 
 
 def merge_shard_states(
-    built: FullModel, parts: Sequence[Mapping[str, Any]], flats: Sequence[ShardLayout]
+    full_model: FullModel, parts: Sequence[Mapping[str, Any]], layouts: Sequence[ShardLayout]
 ) -> dict[str, Any]:
     """Merge the shard states in ``parts`` into the state dicts of the full model, optimizer and scheduler.
 
-    ``parts`` must be in shard order. The values are also copied into ``built.model``.
+    ``parts`` must be in shard order. The values are also copied into ``full_model.model``.
     """
     with torch.no_grad():
-        buffers = dict(built.model.named_buffers())
-        for part, flat in zip(parts, flats, strict=True):
+        buffers = dict(full_model.model.named_buffers())
+        for part, flat in zip(parts, layouts, strict=True):
             for piece, width in pieces_with_widths(flat):
-                numbers = built.params[piece.name].view(-1)[piece.start * width : piece.stop * width]
-                numbers.copy_(part["values"][piece.name].reshape(-1))
+                values = full_model.params[piece.name].view(-1)[piece.start * width : piece.stop * width]
+                values.copy_(part["values"][piece.name].reshape(-1))
             for name, running in part["running"].items():
                 buffers[name].copy_(running.view(buffers[name].shape))
     states: dict[str, dict[str, Any]] = {}
-    for name, p in built.params.items():
+    for name, p in full_model.params.items():
         found = [part["optimizer"]["state"][name] for part in parts if name in part["optimizer"]["state"]]
         if found:
             states[name] = {key: concat_state([s[key] for s in found], key, p.shape) for key in found[0]}
     groups = [
         {k: v for k, v in group.items() if k != "params"} | {"params": own}
-        for group, own in zip(parts[0]["optimizer"]["param_groups"], built.groups, strict=True)
+        for group, own in zip(parts[0]["optimizer"]["param_groups"], full_model.groups, strict=True)
     ]
-    order = [name for own in built.groups for name in own if name in states]
+    order = [name for own in full_model.groups for name in own if name in states]
     return {
-        "model": retie_weights(dict(built.model.state_dict()), built.first_names),
+        "model": retie_weights(dict(full_model.model.state_dict()), full_model.first_names),
         "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},
         "schedule": parts[0]["schedule"],
     }
@@ -437,7 +439,7 @@ def predicted(now: Tensor, before: Tensor, earlier: Tensor, ahead: float) -> Ten
     return now + ahead * move + ahead * (ahead + 1) / 2 * bend
 
 
-def compensate_delay(grad: Tensor, way: Tensor, strength: float) -> Tensor:
+def compensate_delay(grad: Tensor, displacement: Tensor, strength: float) -> Tensor:
     """Correct a stale gradient for the distance that the parameters have moved since it was computed.
 
     This is DC-ASGD-a with m = 0 (Zheng et al. 2017). The correction is proportional to the gradient, so it does not
@@ -446,10 +448,10 @@ def compensate_delay(grad: Tensor, way: Tensor, strength: float) -> Tensor:
 
     Args:
         grad: The stale gradient.
-        way: The current parameters minus those that the gradient was computed with.
+        displacement: The current parameters minus those that the gradient was computed with.
         strength: The strength of the correction (lambda in the paper).
     """
-    return grad.addcmul(grad.abs(), way.mul(strength).clamp_(-1, 1))
+    return grad.addcmul(grad.abs(), displacement.mul(strength).clamp_(-1, 1))
 
 
 def check_finite(flat: ShardLayout, pushed: Pushed, batch: int) -> None:
@@ -466,14 +468,14 @@ def check_finite(flat: ShardLayout, pushed: Pushed, batch: int) -> None:
     )
 
 
-def cut(state: Mapping[str, Any], start: int, stop: int) -> dict[str, Any]:
+def slice_state(state: Mapping[str, Any], start: int, stop: int) -> dict[str, Any]:
     """Return the optimizer state for elements ``start`` to ``stop`` of a parameter."""
     # A server with replicas holds several pieces, which must not share a tensor such as Adam's step counter.
     return {k: v.reshape(-1)[start:stop].clone() if is_per_element(k, v) else deepcopy(v) for k, v in state.items()}
 
 
 def concat_state(values: Sequence[Any], key: str, shape: Sequence[int]) -> Any:
-    """Concatenate the pieces of one optimizer state entry. This is the inverse of ``cut``."""
+    """Concatenate the pieces of one optimizer state entry. This is the inverse of ``slice_state``."""
     if len(values) == 1 or not is_per_element(key, values[0]):
         return values[0]
     return torch.cat([v.reshape(-1) for v in values]).view(tuple(shape))

@@ -22,12 +22,12 @@ NOTHING = torch.empty(0)
 LARGE = 1 << 22  # from this many bytes, memcpy bypasses the cache and PyTorch's copy does not
 
 
-class Kind(NamedTuple):
+class DtypeRegion(NamedTuple):
     """The region of a shard's flat buffer that holds all tensors of one dtype.
 
     Attributes:
         begin: The offset of the region, in bytes.
-        places: The index of each tensor in the shard.
+        indices: The index of each tensor in the shard.
         sizes: The number of elements in each tensor.
         numel: The total number of elements.
         trained: The number of leading elements that belong to parameters. The rest belong to running buffers.
@@ -35,7 +35,7 @@ class Kind(NamedTuple):
 
     dtype: torch.dtype
     begin: int
-    places: list[int]
+    indices: list[int]
     sizes: list[int]
     numel: int
     trained: int
@@ -53,34 +53,36 @@ class ShardLayout:
         pieces: Sequence[Piece],
         dtypes: Mapping[str, torch.dtype],
         running: Sequence[BufferFact],
-        tables: Sequence[Table] = (),
+        tables: Sequence[SparseTable] = (),
     ) -> None:
         self.pieces, self.running, self.tables = list(pieces), list(running), list(tables)
         held: list[tuple[torch.dtype, int]] = [(dtypes[p.name], p.size) for p in pieces]
         held += [(dtype := getattr(torch, b.dtype), b.nbytes // dtype.itemsize) for b in running]
         # Put the widest dtypes first, so that every tensor is aligned.
         order = sorted(range(len(held)), key=lambda k: (-held[k][0].itemsize, str(held[k][0]), k))
-        self.kinds: list[Kind] = []
+        self.regions: list[DtypeRegion] = []
         self.nbytes = 0
         for dtype, own in itertools.groupby(order, key=lambda k: held[k][0]):
-            places = list(own)
-            sizes = [held[k][1] for k in places]
-            trained = sum(held[k][1] for k in places if k < len(pieces))
-            self.kinds.append(Kind(dtype, self.nbytes, places, sizes, sum(sizes), trained))
+            indices = list(own)
+            sizes = [held[k][1] for k in indices]
+            trained = sum(held[k][1] for k in indices if k < len(pieces))
+            self.regions.append(DtypeRegion(dtype, self.nbytes, indices, sizes, sum(sizes), trained))
             self.nbytes += sum(sizes) * dtype.itemsize
 
     def views(self, memory: Bytes) -> tuple[list[Tensor], list[Tensor]]:
         """Return 1-D views into ``memory`` for the parameter pieces and for the running buffers."""
         tensors = [NOTHING] * (len(self.pieces) + len(self.running))
-        for kind in self.kinds:
-            whole = tensor_view(memory, kind.begin, kind.numel, kind.dtype)
-            for k, tensor in zip(kind.places, whole.split_with_sizes(kind.sizes), strict=True):
+        for region in self.regions:
+            whole = tensor_view(memory, region.begin, region.numel, region.dtype)
+            for k, tensor in zip(region.indices, whole.split_with_sizes(region.sizes), strict=True):
                 tensors[k] = tensor
         return tensors[: len(self.pieces)], tensors[len(self.pieces) :]
 
     def parameters(self, memory: Bytes) -> list[Tensor]:
         """Return one view per dtype that covers all parameter pieces of that dtype."""
-        return [tensor_view(memory, kind.begin, kind.trained, kind.dtype) for kind in self.kinds if kind.trained]
+        return [
+            tensor_view(memory, region.begin, region.trained, region.dtype) for region in self.regions if region.trained
+        ]
 
     def memory(self) -> Bytes:
         return np.zeros(self.nbytes, np.uint8)
@@ -90,7 +92,7 @@ class ShardLayout:
         return len(lent) == self.nbytes
 
 
-class Table(NamedTuple):
+class SparseTable(NamedTuple):
     """The range of rows of a sparse parameter that one shard holds. Each row has ``width`` elements."""
 
     piece: Piece
@@ -102,37 +104,37 @@ class Table(NamedTuple):
         return self.width * self.dtype.itemsize
 
 
-class SparseRows(NamedTuple):
-    """Selected rows of a table: int64 indices ``places`` with shape (K,), and ``values`` with shape (K, width)."""
+class IndexedRows(NamedTuple):
+    """Selected rows of a table: int64 indices ``indices`` with shape (K,), and ``values`` with shape (K, width)."""
 
-    places: Tensor
+    indices: Tensor
     values: Tensor
 
 
-def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
+def rows_bytes(tables: Sequence[SparseTable], counts: Sequence[int]) -> int:
     return sum(count * (INDEX_BYTES + table.row_bytes) for table, count in zip(tables, counts, strict=True))
 
 
-def pack_rows(tables: Sequence[SparseRows]) -> tuple[list[int], list[memoryview]]:
+def pack_rows(tables: Sequence[IndexedRows]) -> tuple[list[int], list[memoryview]]:
     """Return the number of rows of each table, and the payload that ``rows_in`` parses."""
-    tensors = [rows.places for rows in tables] + [rows.values for rows in tables]
-    return [len(rows.places) for rows in tables], [bytes_of(tensor) for tensor in tensors]
+    tensors = [rows.indices for rows in tables] + [rows.values for rows in tables]
+    return [len(rows.indices) for rows in tables], [bytes_of(tensor) for tensor in tensors]
 
 
-def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SparseRows]:
+def rows_in(memory: Bytes, tables: Sequence[SparseTable], counts: Sequence[int]) -> list[IndexedRows]:
     """Parse a payload of sparse rows, and return the indices and values for each table.
 
     ``memory`` holds the row indices of all tables, followed by their values. ``counts`` gives the number of rows per
     table.
     """
-    at, places, result = 0, [], []
+    offset, indices, result = 0, [], []
     for count in counts:
-        places.append(tensor_view(memory, at, count, torch.int64))
-        at += count * INDEX_BYTES
-    for table, count, own in zip(tables, counts, places, strict=True):
-        values = tensor_view(memory, at, count * table.width, table.dtype).view(count, table.width)
-        at += count * table.row_bytes
-        result.append(SparseRows(own, values))
+        indices.append(tensor_view(memory, offset, count, torch.int64))
+        offset += count * INDEX_BYTES
+    for table, count, own in zip(tables, counts, indices, strict=True):
+        values = tensor_view(memory, offset, count * table.width, table.dtype).view(count, table.width)
+        offset += count * table.row_bytes
+        result.append(IndexedRows(own, values))
     return result
 
 
@@ -148,9 +150,9 @@ def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Te
     return torch.frombuffer(memory, dtype=dtype, count=numel, offset=begin)
 
 
-def are_valid_indices(places: Tensor, rows: int) -> bool:
-    """Return True if all ``places`` are valid indices into a table with ``rows`` rows."""
-    return not len(places) or bool((places.min() >= 0) & (places.max() < rows))
+def are_valid_indices(indices: Tensor, rows: int) -> bool:
+    """Return True if all ``indices`` are valid indices into a table with ``rows`` rows."""
+    return not len(indices) or bool((indices.min() >= 0) & (indices.max() < rows))
 
 
 def bytes_of(tensor: Tensor) -> memoryview:
@@ -158,13 +160,13 @@ def bytes_of(tensor: Tensor) -> memoryview:
     return byte_view(tensor.contiguous()).numpy().data
 
 
-def flats(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
+def shard_layouts(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
     """Return the layout of each shard. The first shard also holds the running buffers."""
     dtypes = {p.name: getattr(torch, p.dtype) for p in facts.params}
     widths = {p.name: math.prod(p.shape[1:]) for p in facts.params if p.sparse}
     result = []
     for k, pieces in enumerate(pattern.pieces(facts)):
-        tables = [Table(p, widths[p.name], dtypes[p.name]) for p in pieces if p.name in widths]
+        tables = [SparseTable(p, widths[p.name], dtypes[p.name]) for p in pieces if p.name in widths]
         dense = [p for p in pieces if p.name not in widths]
         result.append(ShardLayout(dense, dtypes, [] if k else facts.running, tables))
     return result
@@ -179,11 +181,11 @@ def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_([targets[k] for k in small], [sources[k] for k in small])
     for target, source in zip(targets, sources, strict=True):
         if target.nbytes >= large:
-            np.copyto(numbers_of(target), numbers_of(source))
+            np.copyto(as_numpy_bytes(target), as_numpy_bytes(source))
 
 
-def numbers_of(flat: Tensor) -> Bytes:
-    return cast(Bytes, flat.detach().view(torch.uint8).numpy())
+def as_numpy_bytes(tensor: Tensor) -> Bytes:
+    return cast(Bytes, tensor.detach().view(torch.uint8).numpy())
 
 
 def pieces_with_widths(flat: ShardLayout) -> list[tuple[Piece, int]]:

@@ -78,16 +78,16 @@ class WorkQueue:
     def is_open(self, batch: int) -> bool:
         return self.lowest <= batch < self.limit and batch not in self._closed
 
-    def take(self, worker: int, ahead: bool = True, there: Collection[int] = ()) -> Share | None:
+    def take(self, worker: int, ahead: bool = True, reachable: Collection[int] = ()) -> Share | None:
         """Assign a local batch to ``worker``, or return None if there is no work that it may start.
 
         Args:
             worker: The worker's rank. The local batch with the same index is preferred.
             ahead: Whether the worker may start a new global batch while earlier ones are unfinished.
-            there: The responsive workers. In synchronous training, the local batch with each one's index is reserved
+            reachable: The responsive workers. In synchronous training, the local batch with a worker's rank is reserved
                 for that worker, so that a task that counts its calls sees one call per step, as in a single process.
         """
-        left_to = set(there) - {worker} if self.bound == 0 else set()
+        left_to = set(reachable) - {worker} if self.bound == 0 else set()
         for batch in self._startable(ahead):
             free = self._open[batch].free if batch in self._open else set(range(self.shares))
             if free := free - left_to:
@@ -145,9 +145,9 @@ class WorkQueue:
                     del batch.held[share]
                     batch.free.add(share)
 
-    def pause(self, at: int) -> None:
-        """Assign no work from global batch ``at`` onward. Batches that have already started may still finish."""
-        self.limit = max(at, self.begun)
+    def pause(self, batch: int) -> None:
+        """Assign no work from global batch ``batch`` onward. Batches that have already started may still finish."""
+        self.limit = max(batch, self.begun)
 
 
 class Patience:

@@ -19,10 +19,10 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.server_connection import Part, RunEnded, ServerConnection, ViewChanged
+from weft.patterns.parameter_server.server_connection import EvaluationResult, RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.shard import describe, untrained
-from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, flats, tensor_view
-from weft.patterns.parameter_server.worker_model import WorkerModel
+from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, shard_layouts, tensor_view
+from weft.patterns.parameter_server.worker_model import WorkerReplica
 from weft.patterns.training.flat_buffers import movable
 from weft.patterns.training.loop import MEMORY_STEPS
 from weft.patterns.update import Dense, Update
@@ -37,38 +37,42 @@ class ParameterTransfer:
     Copies to and from a GPU are blocking, so a buffer may be sent or released as soon as its copy returns.
     """
 
-    def __init__(self, replica: WorkerModel, connection: ServerConnection, borrows: bool) -> None:
+    def __init__(self, replica: WorkerReplica, connection: ServerConnection, borrows: bool) -> None:
         self.replica = replica
         self.connection = connection
         self.borrows = borrows
-        params = replica.params
 
         # Only a parameter that is not split across servers can alias a receive buffer.
-        whole = {p.name for flat in connection.flats for p in flat.pieces if p.size == params[p.name].numel()}
-        self.movable = {n: p for n, p in movable(params).items() if n in whole and p.is_cpu}
-        self._strides = {n: p.stride() for n, p in self.movable.items()}
-        self._nothing = {n: torch.zeros((), dtype=p.dtype).expand(p.shape) for n, p in self.movable.items()}
+        sizes = {piece.name: piece.size for flat in connection.layouts for piece in flat.pieces}
+        self.movable = {}
+        self._strides = {}
+        self._placeholders = {}  # what a parameter points at after its buffer is released
+        for name, p in movable(replica.params).items():
+            if p.is_cpu and sizes.get(name) == p.numel():
+                self.movable[name] = p
+                self._strides[name] = p.stride()
+                self._placeholders[name] = torch.zeros((), dtype=p.dtype).expand(p.shape)
         self._versions: dict[str, int] = {}  # the version counters of the parameters that alias a receive buffer
 
         self.running = list(replica.running.values())
-        self._read = [torch.zeros_like(buffer) for buffer in self.running]
+        self._pulled_buffers = [torch.zeros_like(buffer) for buffer in self.running]
 
     @torch.no_grad()
     def take(self, shards: Sequence[int]) -> None:
         """Load the received values of ``shards`` into the model."""
         for shard in shards:
-            flat = self.connection.flats[shard]
-            stays = self.borrows or shard not in self.connection.lent
-            if not stays:
+            flat = self.connection.layouts[shard]
+            can_alias = self.borrows or shard not in self.connection.lent
+            if not can_alias:
                 self.connection.lent.discard(shard)  # released as soon as it is copied
 
             # Point each parameter at the received values if possible, and copy them otherwise.
-            pieces, running = flat.views(self.connection.read_of(shard))
+            pieces, running = flat.views(self.connection.pop_values(shard))
             targets = []
             sources = []
             for piece, values in zip(flat.pieces, pieces, strict=True):
                 p = self.replica.params[piece.name]
-                if stays and piece.name in self.movable:
+                if can_alias and piece.name in self.movable:
                     p.data = values.as_strided(p.shape, self._strides[piece.name])
                     self._versions[piece.name] = p._version
                 elif p.is_contiguous():
@@ -79,10 +83,12 @@ class ParameterTransfer:
                     flattened[piece.start : piece.stop].copy_(values)
                     p.data.copy_(flattened.view(p.shape))
             copy_all(targets, sources)
-            for kept, value in zip(self._read, running, strict=False):
-                kept.copy_(value.view(kept.shape))
-        for buffer, kept in zip(self.running, self._read, strict=True):  # undo the updates of our last local batch
-            buffer.copy_(kept)
+            for pulled, value in zip(self._pulled_buffers, running, strict=False):
+                pulled.copy_(value.view(pulled.shape))
+        for buffer, pulled in zip(
+            self.running, self._pulled_buffers, strict=True
+        ):  # undo the updates of our last local batch
+            buffer.copy_(pulled)
 
     def release(self) -> None:
         """Stop using the parameters in a server's shared memory, so that the server can update them in place.
@@ -90,7 +96,7 @@ class ParameterTransfer:
         Raises:
             TaskError: If the task wrote to one of those parameters. Writes through ``p.data`` are not detected.
         """
-        layouts = self.connection.flats
+        layouts = self.connection.layouts
         borrowed = {piece.name for shard in self.connection.lent for piece in layouts[shard].pieces}
         for name in borrowed & self.movable.keys():
             p = self.movable[name]
@@ -100,16 +106,17 @@ class ParameterTransfer:
                     "server and the other workers on this host. Write to a copy, or use --link tcp to disable shared "
                     "memory."
                 )
-            p.data = self._nothing[name]
+            p.data = self._placeholders[name]
 
     @torch.no_grad()
-    def give(self, update: Update) -> list[list[int]]:
+    def write_gradients(self, update: Update) -> list[list[int]]:
         """Copy the dense gradients and the running buffers into the send buffers.
 
         Return, for each shard, the indices of the parameter slices that have no gradient.
         """
         missing = []
-        for flat, memory in zip(self.connection.flats, self.connection.begin(), strict=True):
+        send_buffers = self.connection.gradient_buffers()
+        for flat, memory in zip(self.connection.layouts, send_buffers, strict=True):
             pieces, running = flat.views(memory)
             absent = []
             sources = []
@@ -120,7 +127,8 @@ class ParameterTransfer:
                     absent.append(k)
                     target.zero_()
                 else:
-                    sources.append(cast(Dense, entry).tensor.reshape(-1)[piece.start : piece.stop])
+                    gradient = cast(Dense, entry).tensor.reshape(-1)
+                    sources.append(gradient[piece.start : piece.stop])
                     targets.append(target)
             copy_all(targets, sources)
             for buffer, target in zip(self.running, running, strict=False):
@@ -132,20 +140,24 @@ class ParameterTransfer:
 def work(ctx: Context) -> Iterator[SafePoint]:
     """Run a worker until the run ends. This is the entry point of the worker role."""
     pattern = cast(ParameterServer, ctx.pattern)
-    connection = ServerConnection(ctx, flats(pattern, ctx.facts))
-    replica = WorkerModel(ctx)
+    connection = ServerConnection(ctx, shard_layouts(pattern, ctx.facts))
+    replica = WorkerReplica(ctx)
     step = ctx.resume.step if ctx.resume else 0
     with suppress(RunEnded):
         join_run(replica, connection)
-        transfer = ParameterTransfer(replica, connection, pattern.borrows(ctx.facts))
+        transfer = ParameterTransfer(
+            replica,
+            connection,
+            borrows=pattern.borrows(ctx.facts),
+        )
         lookup = EmbeddingLookup(replica, connection)
         dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
         changed = ChangedParameters(dense, type(replica.task).__name__)
         memory = replica.memory
         measured_steps = 0
-        result: m.Done | Part | None = None  # of the previous order
+        result: m.Done | EvaluationResult | None = None  # of the previous order
 
-        while not connection.over:
+        while not connection.has_ended:
             started_at = time.perf_counter()
             bytes_before = connection.bytes_sent
             messages_before = connection.messages
@@ -153,12 +165,12 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 # Report the previous result, and wait for the next order.
                 order = connection.ask(result)
                 assigned_at = time.perf_counter()
-                if isinstance(order, m.Finish):
+                if isinstance(order, m.FinishOrder):
                     return
 
                 # Pull the parameters that have changed.
-                if isinstance(order, m.Train):
-                    shards = connection.pull(order.version, order.given)
+                if isinstance(order, m.TrainOrder):
+                    shards = connection.pull(order.version, order.included_version)
                 else:
                     shards = connection.pull(order.version, exact=pattern.predicts)
                 transfer.take(shards)
@@ -168,10 +180,14 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 lookup.begin(order.version)
 
                 # An evaluation has no gradients. Its metrics are sent with the next request.
-                if isinstance(order, m.Evaluate):
+                if isinstance(order, m.EvaluateOrder):
                     with changed.during("evaluate", step):
                         totals = replica.evaluate_part(order.part, order.parts)
-                    result = Part(order.number, order.part, bytes_of(totals.flat))
+                    result = EvaluationResult(
+                        number=order.number,
+                        part=order.part,
+                        sums=bytes_of(totals.flat),
+                    )
                     continue
 
                 # Compute the gradients of the local batch.
@@ -189,16 +205,16 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 computed_at = time.perf_counter()
 
                 # Push them to the servers.
-                absent = transfer.give(update)
+                absent = transfer.write_gradients(update)
                 sparse = lookup.sparse_gradients(update)
                 result = m.Done(
                     batch=order.batch,
                     share=order.share,
-                    version=min(connection.has),
+                    version=min(connection.versions),
                     loss=loss,
                     weight=update.weight,
-                    drawn=replica.global_batch_size,
-                    has=0 not in connection.lent,
+                    global_batch_size=replica.global_batch_size,
+                    has_parameters=0 not in connection.lent,
                 )
                 del update  # it is as large as the model, so free it before the next step
                 transfer.release()
@@ -206,11 +222,11 @@ def work(ctx: Context) -> Iterator[SafePoint]:
             except ViewChanged:
                 # A failover discards the work in progress, and the coordinator assigns it again.
                 for compressor in connection.pushes:
-                    compressor.take_back()
+                    compressor.rollback()
                 result = None
                 continue
             for compressor in connection.pushes:
-                compressor.before.clear()
+                compressor.previous_residuals.clear()
 
             # Report the step's memory, time and traffic.
             if memory is not None:
@@ -242,7 +258,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
 
 
 @torch.no_grad()
-def join_run(replica: WorkerModel, connection: ServerConnection) -> None:
+def join_run(replica: WorkerReplica, connection: ServerConnection) -> None:
     """Join the run, and load the coordinator's frozen parameters and constant buffers."""
     tensors = untrained(replica.model, replica.ctx.facts)
     nbytes = sum(tensor.nbytes for tensor in tensors)

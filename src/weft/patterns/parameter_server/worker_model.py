@@ -22,7 +22,7 @@ from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.update import Update
 
 
-class ShareFeeds:
+class LocalBatchFeeds:
     """A loader that can return any local batch of any step. It keeps one data feed per local batch index."""
 
     def __init__(self, ctx: Context, train: Any) -> None:
@@ -69,7 +69,7 @@ class ShareFeeds:
             feed.load_stream_state(self.ctx.resume.parts[COMMON_PART].get("stream"))
 
 
-class WorkerModel(Replica):
+class WorkerReplica(Replica):
     """A replica whose parameters are held and updated by the servers."""
 
     why_buffers_fixed = "the buffers that servers hold were determined before training"
@@ -82,7 +82,7 @@ class WorkerModel(Replica):
         if ctx.resume is not None:  # servers only send tensors
             saved = ctx.resume.parts[COMMON_PART].get("model", {})
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
-        self.feeds = ShareFeeds(ctx, self.train)
+        self.feeds = LocalBatchFeeds(ctx, self.train)
         self.global_batch_size = 0
 
     def _make_optimizer(self) -> torch.optim.Optimizer:

@@ -120,11 +120,11 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
 def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Copies of a pipeline go step by step together."""
     config = config_of(4, "mesh", data=2, pipeline=2)
-    apart = Hosts((0,), (1,), (2,), (3,))
+    disjoint = Hosts((0,), (1,), (2,), (3,))
     measuring = Measuring(QUICK, {(2, 3): SLOW})
     monkeypatch.setattr(importlib.import_module("weft.driver.planning.auto_choices"), "measure", measuring)
     pattern, link = Mesh(data=2, pipeline=2), LinkSpec("tcp", 4, 60.0)
-    found = resolve(config, facts_of(microbatches=8), pattern, link, apart, Silent())  # type: ignore[arg-type]
+    found = resolve(config, facts_of(microbatches=8), pattern, link, disjoint, Silent())  # type: ignore[arg-type]
     assert measuring.orders[0].pairs == [(0, 1), (2, 3)]
     assert taken(found)[0] == SCHEDULES[SLOW]
 

@@ -8,10 +8,10 @@ import torch
 
 from weft.data.partition import Indices
 from weft.patterns.federated.client.control_variates import DriftCorrection
-from weft.patterns.federated.client.local_training import LocalResult, LocalTraining
-from weft.patterns.federated.client.upload import Upload
+from weft.patterns.federated.client.local_training import ClientTrainer, LocalResult
+from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 
 
 class Client(NamedTuple):
@@ -19,15 +19,15 @@ class Client(NamedTuple):
 
     number: int
     examples: Indices
-    training: LocalTraining
-    upload: Upload
+    training: ClientTrainer
+    upload: UploadChain
 
-    def train(self, request: Request, corrections: DriftCorrection | None = None) -> LocalResult:
+    def train(self, request: RoundRequest, corrections: DriftCorrection | None = None) -> LocalResult:
         """Train the model in place, without sending anything."""
         return self.training.train(self.number, self.examples, request, corrections)
 
     @torch.no_grad()
-    def reply(self, request: Request, corrections: DriftCorrection | None = None) -> ClientUpdates:
+    def reply(self, request: RoundRequest, corrections: DriftCorrection | None = None) -> ClientUpdates:
         """Train, and return the update as the server receives it. The result has no rows if there is nothing to send.
 
         The update shares memory with the model, so restore the global model before training again.

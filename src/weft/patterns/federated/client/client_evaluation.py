@@ -14,10 +14,10 @@ from weft.data.partition import Indices
 from weft.data.seeding import keyed
 from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
-from weft.patterns.federated.client.local_training import LocalTraining
+from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
@@ -30,18 +30,18 @@ MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evalu
 class ClientEvaluation:
     """Per-client evaluation of the global model and of the personalized models.
 
-    ``held_out`` lists each client's validation examples. It is empty if the task does not assign them to clients.
+    ``validation`` lists each client's validation examples. It is empty if the task does not assign them to clients.
     """
 
     def __init__(
         self,
         replica: Replica,
         pattern: Federated,
-        held_out: Sequence[Indices],
+        validation: Sequence[Indices],
         clients: Sequence[Client],
         personal: PersonalModels | None,
     ) -> None:
-        self.replica, self.rule, self.held_out = replica, pattern.personal, held_out
+        self.replica, self.rule, self.validation = replica, pattern.personal, validation
         self.clients, self.personal = clients, personal
         self.training = clients[0].training
 
@@ -61,22 +61,22 @@ class ClientEvaluation:
         result = {}
         if of_personal[:, 0].any():
             result = {prefix + name: value for name, value in personal_totals.summary().items()}
-        told = []
+        per_client = []
         for rows, kind in ((of_global, ""), (of_personal, prefix)):
             each = rows[rows[:, 0] > 0][:, 1:]
-            told.append(dict(zip(names, each.T.tolist(), strict=True)) if len(each) else {})
+            per_client.append(dict(zip(names, each.T.tolist(), strict=True)) if len(each) else {})
             if len(each):
                 losses = each[:, names.index("loss")].nan_to_num(math.inf)
                 worst = losses.argsort(descending=True)[: -(-len(each) // 10)]
                 means = each[worst].nanmean(0).tolist()
                 result |= {f"{kind}worst_{name}": mean for name, mean in zip(names, means, strict=True)}
         if self.replica.ctx.rank == 0:
-            self.replica.ctx.emit("clients", clients=clients, metrics=told[0], personal=told[1])
+            self.replica.ctx.emit("clients", clients=clients, metrics=per_client[0], personal=per_client[1])
         return result
 
     def _chosen(self) -> list[int]:
         """Return up to ``MAX_EVALUATED`` clients that have validation examples."""
-        clients = [client for client, examples in enumerate(self.held_out) if len(examples)]
+        clients = [client for client, examples in enumerate(self.validation) if len(examples)]
         if len(clients) <= MAX_EVALUATED:
             return clients
         rng = keyed(self.replica.seed, "judged")
@@ -110,7 +110,7 @@ class ClientEvaluation:
 
     def _evaluate_model(self, client: int) -> Totals:
         """Evaluate the worker's current model on the client's validation examples."""
-        replica, examples = self.replica, self.held_out[client]
+        replica, examples = self.replica, self.validation[client]
         return evaluate_examples(self.training, replica.ctx.facts, replica.buffers, replica.test_batches, examples)
 
     def _personalize_model(self, client: int) -> bool:
@@ -118,7 +118,7 @@ class ClientEvaluation:
         if self.personal is not None:
             return self.personal.load_into_model(client)
         steps = self.rule.epochs * -(-len(self.clients[client].examples) // self.training.batch)
-        scheduled = Request(self.replica.step, steps, options_of(self.training.optimizer))
+        scheduled = RoundRequest(self.replica.step, steps, options_of(self.training.optimizer))
         # Many schedules end at a learning rate of 0, at which fine-tuning would change nothing.
         initial = options_of(self.training.optimizer)
         for group in initial:
@@ -130,7 +130,7 @@ class ClientEvaluation:
 
 
 def evaluate_examples(
-    training: LocalTraining, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
+    training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
 ) -> Totals:
     """Evaluate a client's model on some validation ``examples``, without changing its ``buffers``."""
     totals, size = Totals(training.task, facts.sums), EVAL_BATCH_FACTOR * training.batch

@@ -19,8 +19,8 @@ class DriftCorrection(ABC):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         self.names = list(params)
-        self.server, self.none = ([torch.zeros_like(p) for p in params.values()] for _ in range(2))
-        self.kept = ClientState(params)
+        self.server, self.zeros = ([torch.zeros_like(p) for p in params.values()] for _ in range(2))
+        self.client_state = ClientState(params)
         # Sums over this worker's clients. After the exchange, they cover all clients of the round.
         self.sums = FlatBuffers(params, link)
         self.rows: dict[int, int] = {}  # the row in ``before`` of each client that is being trained
@@ -32,7 +32,7 @@ class DriftCorrection(ABC):
     def start_clients(self, clients: Sequence[int]) -> None:
         """Load the stored corrections of ``clients`` before they are trained as one group."""
         self.rows = {client: row for row, client in enumerate(clients)}
-        kept = [self.kept.get(client, self.none) for client in clients]
+        kept = [self.client_state.get(client, self.zeros) for client in clients]
         self.before = [torch.stack(each) for each in zip(*kept, strict=True)]
 
     @abstractmethod
@@ -64,7 +64,7 @@ def make_corrections(pattern: Federated, params: Mapping[str, nn.Parameter], lin
     """Create the drift correction that the pattern's options select, or return None."""
     if pattern.control:
         return Scaffold(params, link)
-    return Dynamic(params, link, pattern.dynamic) if pattern.dynamic else None
+    return FedDyn(params, link, pattern.dynamic) if pattern.dynamic else None
 
 
 class Scaffold(DriftCorrection):
@@ -76,16 +76,16 @@ class Scaffold(DriftCorrection):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         super().__init__(params, link)
-        self.seen: list[Tensor] = []  # the sum of each client's gradients so far
+        self.gradient_sums: list[Tensor] = []  # the sum of each client's gradients so far
         self.steps: list[int] = []
 
     def start_clients(self, clients: Sequence[int]) -> None:
         super().start_clients(clients)
-        self.seen, self.steps = [torch.zeros_like(t) for t in self.before], [0] * len(clients)
+        self.gradient_sums, self.steps = [torch.zeros_like(t) for t in self.before], [0] * len(clients)
 
     def correct(self, gradients: list[Tensor]) -> None:
         rows = len(gradients[0])
-        torch._foreach_add_([seen[:rows] for seen in self.seen], gradients)
+        torch._foreach_add_([gradient_sums[:rows] for gradient_sums in self.gradient_sums], gradients)
         for row in range(rows):
             self.steps[row] += 1
         torch._foreach_add_(gradients, self.server)
@@ -93,16 +93,16 @@ class Scaffold(DriftCorrection):
 
     def end_client(self, client: int, updates: list[Tensor]) -> None:
         row, sums = self.rows[client], list(self.sums.views.values())
-        new = [seen[row] / self.steps[row] for seen in self.seen]
+        new = [gradient_sums[row] / self.steps[row] for gradient_sums in self.gradient_sums]
         torch._foreach_add_(sums, new)
         torch._foreach_sub_(sums, [before[row] for before in self.before])
-        self.kept.put(client, new)
+        self.client_state.put(client, new)
 
     def update_server(self, clients: int, gradient: list[Tensor]) -> None:
         torch._foreach_add_(self.server, list(self.sums.views.values()), alpha=1 / clients)
 
 
-class Dynamic(DriftCorrection):
+class FedDyn(DriftCorrection):
     """FedDyn dynamic regularization (Acar et al. 2021, arXiv 2111.04263).
 
     In addition to a proximal term of strength ``alpha``, each client subtracts the gradient at the end of its previous
@@ -120,7 +120,7 @@ class Dynamic(DriftCorrection):
     def end_client(self, client: int, updates: list[Tensor]) -> None:
         torch._foreach_add_(list(self.sums.views.values()), updates)
         before = [before[self.rows[client]] for before in self.before]
-        self.kept.put(client, torch._foreach_sub(before, torch._foreach_mul(updates, self.alpha)))
+        self.client_state.put(client, torch._foreach_sub(before, torch._foreach_mul(updates, self.alpha)))
 
     def update_server(self, clients: int, gradient: list[Tensor]) -> None:
         torch._foreach_sub_(self.server, torch._foreach_mul(list(self.sums.views.values()), self.alpha / clients))

@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 
 from weft.data.partition import Indices
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, Method
-from weft.patterns.federated.client.local_training import LocalResult, LocalTraining
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.client.local_training import ClientTrainer, LocalResult
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
 
 
 @dataclass(kw_only=True)
-class PrivateTraining(LocalTraining):
+class PrivateTrainer(ClientTrainer):
     """A trainer whose every step uses a noisy sum of clipped per-example gradients. It reports no loss.
 
     The caller must record the steps in a ledger before it releases the update.
@@ -30,7 +30,9 @@ class PrivateTraining(LocalTraining):
     stream: RandomStream = field(default_factory=RandomStream)
 
     @preserve_host_rng()
-    def _take_steps(self, client: int, examples: Indices, request: Request, step: Callable[[], None]) -> LocalResult:
+    def _take_steps(
+        self, client: int, examples: Indices, request: RoundRequest, step: Callable[[], None]
+    ) -> LocalResult:
         rate, noise_multiplier = self.mechanism_of(client)
         # With a known seed, adding an example would predictably shift the dropout masks of the others.
         seed_everything(secrets.randbits(63))
@@ -44,8 +46,8 @@ class PrivateTraining(LocalTraining):
 
 
 def with_dp_sgd(
-    training: LocalTraining, clip: float, method: Method, mechanism_of: Callable[[int], Mechanism]
-) -> PrivateTraining:
+    training: ClientTrainer, clip: float, method: Method, mechanism_of: Callable[[int], Mechanism]
+) -> PrivateTrainer:
     """Return a private trainer for the same model and data as ``training``."""
     gradients = ClippedGradients(training.task, training.model, training.load, clip, method)
-    return PrivateTraining(**vars(training), gradients=gradients, mechanism_of=mechanism_of)
+    return PrivateTrainer(**vars(training), gradients=gradients, mechanism_of=mechanism_of)

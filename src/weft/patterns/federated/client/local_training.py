@@ -15,7 +15,7 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
@@ -31,7 +31,7 @@ class LocalResult(NamedTuple):
 
 
 @dataclass(kw_only=True)
-class LocalTraining:
+class ClientTrainer:
     """A trainer that runs a model on one client's examples, with a fresh optimizer state per client.
 
     A real site has a trainer of its own. In a simulation, the clients of a worker share one.
@@ -56,7 +56,7 @@ class LocalTraining:
 
     @torch.enable_grad()
     def train(
-        self, client: int, examples: Indices, request: Request, corrections: DriftCorrection | None = None
+        self, client: int, examples: Indices, request: RoundRequest, corrections: DriftCorrection | None = None
     ) -> LocalResult:
         """Train the model in place on ``examples``, and apply the drift ``corrections`` to each step's gradients."""
         optimizer = self._fresh_optimizer(request)
@@ -65,12 +65,12 @@ class LocalTraining:
         self.reset_optimizer(request)
         return result
 
-    def reset_optimizer(self, request: Request) -> None:
+    def reset_optimizer(self, request: RoundRequest) -> None:
         """Reset the optimizer's state and hyperparameters, so that nothing carries over from one client to the next."""
         set_options(self.optimizer, request.options)  # the scheduler continues from these values
         self.optimizer.state.clear()
 
-    def _fresh_optimizer(self, request: Request) -> torch.optim.Optimizer:
+    def _fresh_optimizer(self, request: RoundRequest) -> torch.optim.Optimizer:
         """Return an optimizer without state. One with hooks or of an unknown class may hide state, so it is rebuilt."""
         optimizer = self.optimizer
         if type(optimizer) not in ELEMENTWISE or has_hooks(optimizer):
@@ -79,7 +79,9 @@ class LocalTraining:
         set_options(optimizer, request.options)
         return optimizer
 
-    def _take_steps(self, client: int, examples: Indices, request: Request, step: Callable[[], None]) -> LocalResult:
+    def _take_steps(
+        self, client: int, examples: Indices, request: RoundRequest, step: Callable[[], None]
+    ) -> LocalResult:
         """Compute the gradients of each batch, and call ``step`` to apply them."""
         seed_everything(key_int(self.seed, "client", request.round, client))
         loss_sum, weight, seen = 0.0, 0.0, 0
@@ -114,7 +116,7 @@ class LocalTraining:
         if corrections is not None:
             corrections.correct([gradient[None] for gradient in gradients])
 
-    def _batches(self, client: int, own: Indices, request: Request) -> Iterator[Indices]:
+    def _batches(self, client: int, own: Indices, request: RoundRequest) -> Iterator[Indices]:
         """Yield the indices of the client's batches, reshuffling its examples for each epoch."""
         size, left = self.batch, request.steps
         for number in itertools.count():

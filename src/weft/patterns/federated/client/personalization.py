@@ -13,7 +13,7 @@ from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.training.replica import Replica
 
 NORMS = (
@@ -61,20 +61,20 @@ class PersonalModels:
         self.start = [self.global_model.start[place] for place in self.places]
         self.received = [torch.empty_like(start) for start in self.start]  # a backup of the server's values
         like |= {} if pattern.personal.rule == "head" else replica.running
-        self.kept, self.model = ClientState(like), list(like.values())
+        self.client_state, self.model = ClientState(like), list(like.values())
 
     def load_into_model(self, client: int) -> bool:
         """Load the client's personal tensors into the worker's model.
 
         Return False if the client has not stored any yet.
         """
-        if client in self.kept:
-            torch._foreach_copy_(self.model, self.kept.get(client))
-        return client in self.kept
+        if client in self.client_state:
+            torch._foreach_copy_(self.model, self.client_state.get(client))
+        return client in self.client_state
 
-    def by_place(self, client: int) -> dict[int, Tensor]:
+    def by_index(self, client: int) -> dict[int, Tensor]:
         """Return the client's personal parameters by parameter index, or an empty dict if it has not trained yet."""
-        return dict(zip(self.places, self.kept.get(client), strict=False))  # drops the trailing running buffers
+        return dict(zip(self.places, self.client_state.get(client), strict=False))  # drops the trailing running buffers
 
     def enter(self, client: int) -> None:
         """Start the client's training from its personal layers instead of the server's. ``leave`` undoes this."""
@@ -86,19 +86,19 @@ class PersonalModels:
         """Restore the server's values as the starting point for the next client."""
         torch._foreach_copy_(self.start, self.received)
 
-    def keep_parts(self, trained: ClientUpdates, number: int) -> ClientUpdates:
+    def keep_layers(self, trained: ClientUpdates, number: int) -> ClientUpdates:
         """Store each client's trained personal layers, and zero their updates so that they stay on the client."""
         for row, client in enumerate(trained.clients):
             updates = [trained.updates[place][row] for place in self.places]
-            start = self.kept.get(client, self.start)[: len(updates)]
-            self.kept.put(client, [*torch._foreach_add(start, updates), *self.model[len(updates) :]])
+            start = self.client_state.get(client, self.start)[: len(updates)]
+            self.client_state.put(client, [*torch._foreach_add(start, updates), *self.model[len(updates) :]])
             torch._foreach_zero_(updates)
         return trained
 
-    def train_personal_model(self, client: Client, request: Request) -> None:
+    def train_personal_model(self, client: Client, request: RoundRequest) -> None:
         """Train the client's personal model with a proximal term toward the global model (Ditto)."""
         self.load_into_model(client.number)  # a new client starts from the global model
         loss = client.train(request._replace(pull=self.pull)).loss
         if math.isfinite(loss) and all(t.isfinite().all() for t in self.model):
-            self.kept.put(client.number, self.model)
+            self.client_state.put(client.number, self.model)
         self.global_model.restore()

@@ -19,7 +19,7 @@ class SequentialClients:
 
     clients: Sequence[Client]
     selection: ClientSelection
-    personal_parts: PersonalModels | None
+    personal_layers: PersonalModels | None
     corrections: DriftCorrection | None
 
     def replies(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
@@ -28,15 +28,15 @@ class SequentialClients:
         An update shares memory with the model, so it is only valid until the iterator advances.
         """
         for client in clients:
-            with self.turn_of(client) as reply:
+            with self.activate(client) as reply:
                 yield reply()
 
     @contextmanager
-    def turn_of(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
+    def activate(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
         """Give the model to one client, and yield the function that trains it and returns its reply."""
-        global_model, parts = self.clients[0].training.global_model, self.personal_parts
-        if client in global_model.late:
-            global_model.load_version(global_model.late[client])
+        global_model, parts = self.clients[0].training.global_model, self.personal_layers
+        if client in global_model.stale_versions:
+            global_model.load_version(global_model.stale_versions[client])
         if parts is not None:
             parts.enter(client)
         if self.corrections is not None:
@@ -44,6 +44,6 @@ class SequentialClients:
         yield lambda: self.clients[client].reply(self.selection.request(client), self.corrections)
         if parts is not None:
             parts.leave()
-        if client in global_model.late:
+        if client in global_model.stale_versions:
             global_model.load_version(self.selection.number)
         global_model.restore()

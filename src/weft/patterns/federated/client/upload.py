@@ -15,7 +15,7 @@ Stage = Callable[[ClientUpdates, int], ClientUpdates]
 ROUNDING_MARGIN = 1 - 2**-20  # keeps a clipped update within its norm after it is rounded to float32
 
 
-class Upload:
+class UploadChain:
     """An ordered chain of stages: drop non-finite updates, keep personal layers, clip, and compress.
 
     Secure aggregation masks the result in place of compression. Noise is added where the guarantee needs it: in each

@@ -124,14 +124,14 @@ class VectorizedClients:
         self,
         clients: Sequence[Client],
         selection: ClientSelection,
-        personal_parts: PersonalModels | None,
+        personal_layers: PersonalModels | None,
         corrections: DriftCorrection | None,
     ) -> None:
         training, self.upload = clients[0].training, clients[0].upload
         self.training, self.global_model, self.selection = training, training.global_model, selection
-        self.personal_parts, self.corrections = personal_parts, corrections
+        self.personal_layers, self.corrections = personal_layers, corrections
         group_size = selection.pattern.max_stacked_clients(selection.ctx.facts)
-        self.turns = GroupBatches(training, selection, [client.examples for client in clients], group_size)
+        self.batches = GroupBatches(training, selection, [client.examples for client in clients], group_size)
         self.step = VectorizedStep(training.task, training.model, self.global_model.named.values())
         self.step_optimizer = unwrapped_step(training.optimizer)
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
@@ -147,13 +147,13 @@ class VectorizedClients:
         """
         left = len(clients)
         while left:
-            turn = self.turns.next()
-            left -= len(turn.clients)
-            yield self.upload.send(self._train(turn), self.selection.number)
+            cohort = self.batches.next()
+            left -= len(cohort.clients)
+            yield self.upload.send(self._train(cohort), self.selection.number)
 
-    def _train(self, turn: ClientGroup) -> ClientUpdates:
+    def _train(self, cohort: ClientGroup) -> ClientUpdates:
         """Train one group of clients. Clients that finish early stay unchanged while the others continue."""
-        turns, corrections, clients = self.turns, self.corrections, turn.clients
+        batches, corrections, clients = self.batches, self.corrections, cohort.clients
         request = self.selection.request(clients[0])
         others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
         start_rows, start_values = self._start(others)
@@ -162,14 +162,14 @@ class VectorizedClients:
             corrections.start_clients(clients)
         active, computed, stepped = 0, 0, list[nn.Parameter]()
         step_losses = list[Tensor]()  # the per-client losses of each step
-        left = np.searchsorted(-np.asarray(turn.steps), -np.arange(turn.steps[0])).tolist()
+        left = np.searchsorted(-np.asarray(cohort.steps), -np.arange(cohort.steps[0])).tolist()
         for number, now in enumerate(left):
             if now != active:
                 stepped, active = self._attach_optimizer(stepped, now), now
-                computed = self._room(now)  # padded with unused rows, so that few sizes need tracing
+                computed = self._padded_size(now)  # padded with unused rows, so that few sizes need tracing
                 if computed not in self.inputs:
                     self.inputs[computed] = [value[:computed] for value in self.values]
-            batch, spec, weights = turns.batch(turn.begin + number, computed)
+            batch, spec, weights = batches.batch(cohort.begin + number, computed)
             gradients, losses = self.step(self.inputs[computed], batch, spec, weights)
             for p, gradient, start in zip(stepped, gradients, start_values, strict=True):
                 p.grad = gradient if computed == active else gradient[:active]
@@ -180,14 +180,14 @@ class VectorizedClients:
             if corrections is not None:
                 corrections.correct([cast(Tensor, p.grad) for p in stepped])
             if number == 0 and request.round & (request.round + 1) == 0:
-                counts = turns.counts[turn.begin].tolist()
-                rows = {k: turns.indices[turn.begin, k, : counts[k]] for k in range(active) if k not in others}
+                counts = batches.counts[cohort.begin].tolist()
+                rows = {k: batches.indices[cohort.begin, k, : counts[k]] for k in range(active) if k not in others}
                 self._check(rows, losses)
             self.step_optimizer()
             step_losses.append(losses[:active])
         self.training.reset_optimizer(request)
         self._detach_optimizer(stepped)
-        counts = turns.counts[turn.begin : turn.begin + len(left), : len(clients)]
+        counts = batches.counts[cohort.begin : cohort.begin + len(left), : len(clients)]
         sums, at, losses_of_all = np.zeros(len(clients)), 0, torch.cat(step_losses).double().cpu().numpy()
         for now, count in zip(left, counts, strict=True):
             sums[:now] += losses_of_all[at : at + now] * count[:now]
@@ -200,8 +200,8 @@ class VectorizedClients:
 
     def _own_start(self, client: int) -> list[Tensor] | None:
         """Return the client's starting parameters, or None if it starts from this round's global model."""
-        own = {} if self.personal_parts is None else self.personal_parts.by_place(client)
-        if not own and client not in self.global_model.late:
+        own = {} if self.personal_layers is None else self.personal_layers.by_index(client)
+        if not own and client not in self.global_model.stale_versions:
             return None
         return [own.get(place, value) for place, value in enumerate(self.global_model.start_of(client))]
 
@@ -238,15 +238,15 @@ class VectorizedClients:
                     f"losses is {loss:.6g}. Vectorized training requires them to be equal. Use -o stack=off."
                 )
 
-    def _room(self, active: int) -> int:
+    def _padded_size(self, active: int) -> int:
         """Return the number of rows to compute for ``active`` clients.
 
         The full stack size is halved as long as the clients still fit, so that only a few sizes need tracing.
         """
-        room = len(self.values[0])
-        while room // 2 >= active:
-            room //= 2
-        return room
+        size = len(self.values[0])
+        while size // 2 >= active:
+            size //= 2
+        return size
 
     def _attach_optimizer(self, before: Sequence[nn.Parameter], active: int) -> list[nn.Parameter]:
         """Point the optimizer at the first ``active`` clients' parameters, and slice its state to match."""

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_flatten
 
 from weft.data.partition import Indices
 from weft.data.seeding import shuffled
-from weft.patterns.federated.client.local_training import ROUND_BITS, LocalTraining
+from weft.patterns.federated.client.local_training import ROUND_BITS, ClientTrainer
 from weft.patterns.federated.client_selection import ClientSelection
 
 PREFETCH_EXAMPLES = 4096  # examples loaded at once, unless a single step needs more
@@ -38,11 +38,11 @@ class GroupBatches:
     """
 
     def __init__(
-        self, training: LocalTraining, selection: ClientSelection, owned: Sequence[Indices], rows: int
+        self, training: ClientTrainer, selection: ClientSelection, client_examples: Sequence[Indices], rows: int
     ) -> None:
-        self.training, self.selection, self.owned, self.rows = training, selection, owned, rows
+        self.training, self.selection, self.client_examples, self.rows = training, selection, client_examples, rows
         self.batch_size = training.batch
-        self.examples = min(self.batch_size, max(map(len, owned)))  # the padded batch size
+        self.examples = min(self.batch_size, max(map(len, client_examples)))  # the padded batch size
         self.ahead = max(1, PREFETCH_EXAMPLES // (rows * self.examples))  # steps that are loaded at once
         self.left = deque[ClientGroup]()
         self.indices: Indices = np.empty((0, 0, 0), np.int64)  # (steps, rows, examples)
@@ -53,7 +53,7 @@ class GroupBatches:
 
     def next(self) -> ClientGroup:
         if not self.left:
-            self._draw()
+            self._sample_batches()
         return self.left.popleft()
 
     def batch(self, step: int, rows: int) -> tuple[list[Tensor], Any, Tensor]:
@@ -68,44 +68,52 @@ class GroupBatches:
             return [leaf[place] for leaf in self.leaves], self.spec, self.weights[step]
         return [leaf[place][:rows] for leaf in self.leaves], self.spec, self.weights[step][:rows]
 
-    def _draw(self) -> None:
+    def _sample_batches(self) -> None:
         """Group this worker's clients for the next few rounds, and sample the indices of their batches."""
         training, size, seed = self.training, self.batch_size, self.training.seed
-        keys, clients, steps, turn = list[int](), list[int](), list[int](), list[int]()
+        keys, clients, steps, groups = list[int](), list[int](), list[int](), list[int]()
         number, total = 0, 0
-        for step, played in self.selection.steps_ahead():  # played maps each client to its number of steps
-            own = list(played)
+        for step, steps_by_client in self.selection.steps_ahead():  # played maps each client to its number of steps
+            own = list(steps_by_client)
             for first in range(0, len(own), self.rows):
                 part = own[first : first + self.rows]
                 keys += [(step << ROUND_BITS) + client for client in part]
                 clients += part
-                steps += [played[client] for client in part]
-                turn += [number] * len(part)
+                steps += [steps_by_client[client] for client in part]
+                groups += [number] * len(part)
                 number, total = number + 1, total + max(steps[-len(part) :])
             if total >= SAMPLE_AHEAD_FACTOR * self.ahead:
                 break
-        own_items = [self.owned[client] for client in clients]
-        sizes, made_by, turn_of = np.asarray([len(each) for each in own_items]), np.asarray(steps), np.asarray(turn)
-        order = np.lexsort((-made_by, turn_of))
-        starts = np.searchsorted(turn_of, np.arange(number + 1))
+        own_items = [self.client_examples[client] for client in clients]
+        sizes, num_steps, group_of = (
+            np.asarray([len(each) for each in own_items]),
+            np.asarray(steps),
+            np.asarray(groups),
+        )
+        order = np.lexsort((-num_steps, group_of))
+        starts = np.searchsorted(group_of, np.arange(number + 1))
         row = np.empty(len(order), np.int64)
-        row[order] = np.arange(len(order)) - starts[turn_of]  # order keeps each group contiguous
-        longest = made_by[order[starts[:-1]]]
+        row[order] = np.arange(len(order)) - starts[group_of]  # order keeps each group contiguous
+        longest = num_steps[order[starts[:-1]]]
         begins = np.cumsum(longest) - longest
 
         items, which = np.concatenate(own_items), np.repeat(np.arange(len(sizes)), sizes)
         firsts = np.cumsum(sizes) - sizes
-        place, owner, a_pass = np.arange(len(items)) - firsts[which], np.asarray(keys)[which], -(-sizes // size)
-        filling = np.full((number, self.rows), items[0])
-        filling[turn_of, row] = items[firsts]
-        self.indices = np.repeat(np.repeat(filling, longest, 0)[:, :, None], self.examples, 2)
+        place, owner, steps_per_epoch = (
+            np.arange(len(items)) - firsts[which],
+            np.asarray(keys)[which],
+            -(-sizes // size),
+        )
+        padding = np.full((number, self.rows), items[0])
+        padding[group_of, row] = items[firsts]
+        self.indices = np.repeat(np.repeat(padding, longest, 0)[:, :, None], self.examples, 2)
         weights = np.zeros(self.indices.shape)
         batch, at, weight = place // size, place % size, 1 / np.minimum(size, sizes[which] - place // size * size)
-        for turns_over in range(int((-(-made_by // a_pass)).max())):
-            drawn, later = shuffled(items, owner, seed, "order", turns_over), batch + turns_over * a_pass[which]
-            made = later < made_by[which]
-            where = (begins[turn_of[which]] + later)[made], row[which[made]], at[made]
-            self.indices[where], weights[where] = drawn[made], weight[made]
+        for epoch in range(int((-(-num_steps // steps_per_epoch)).max())):
+            drawn, later = shuffled(items, owner, seed, "order", epoch), batch + epoch * steps_per_epoch[which]
+            is_used = later < num_steps[which]
+            where = (begins[group_of[which]] + later)[is_used], row[which[is_used]], at[is_used]
+            self.indices[where], weights[where] = drawn[is_used], weight[is_used]
         self.counts = (weights > 0).sum(2)
         self.weights = torch.from_numpy(weights).to(training.global_model.start[0]).unbind()
         self.fetched = -1

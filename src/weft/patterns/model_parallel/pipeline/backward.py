@@ -21,36 +21,36 @@ def differentiable(pairs: Iterable[tuple[Tensor, Tensor]]) -> tuple[list[Tensor]
     return [t for t, _ in kept], [grad for _, grad in kept]
 
 
-def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
+def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor]) -> list[Tensor]:
     """Run a stage's backward pass, accumulate its weight gradients, and return the gradients of its inputs.
 
     Args:
-        made: The stage's outputs.
+        outputs: The stage's outputs.
         grads: The gradient of each output.
-        given: The stage's inputs.
+        inputs: The stage's inputs.
     """
-    if made:
-        torch.autograd.backward(list(made), list(grads))
-    return [take_grad(t) for t in given]
+    if outputs:
+        torch.autograd.backward(list(outputs), list(grads))
+    return [take_grad(t) for t in inputs]
 
 
 def input_gradient(
-    made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor], weights: Sequence[nn.Parameter]
+    outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
 ) -> tuple[list[Tensor], Callable[[], None]]:
     """Return the gradients of a stage's inputs, and a callback that computes the weight gradients later.
 
-    ``made``, ``grads`` and ``given`` are as in ``full_backward``. The first stage needs no input gradients, so its
+    ``outputs``, ``grads`` and ``inputs`` are as in ``full_backward``. The first stage needs no input gradients, so its
     entire backward pass is deferred to the callback.
     """
-    if not given:
-        return [], lambda: torch.autograd.backward(list(made), list(grads))
-    outputs = [t.clone() if t._is_view() else t for t in made]  # torch detaches them in place, which fails for views
-    _, groups = stage_backward_input(outputs, list(grads), list(given), iter(weights))
+    if not inputs:
+        return [], lambda: torch.autograd.backward(list(outputs), list(grads))
+    roots = [t.clone() if t._is_view() else t for t in outputs]  # torch detaches them in place, which fails for views
+    _, groups = stage_backward_input(roots, list(grads), list(inputs), iter(weights))
 
     def later() -> None:
         stage_backward_weight(iter(weights), groups)
 
-    return [take_grad(t) for t in given], later
+    return [take_grad(t) for t in inputs], later
 
 
 def take_grad(tensor: Tensor) -> Tensor:
@@ -59,6 +59,6 @@ def take_grad(tensor: Tensor) -> Tensor:
     return torch.zeros_like(tensor) if grad is None else grad
 
 
-def as_received(made: Any) -> Any:
+def as_received(outputs: Any) -> Any:
     """Detach the tensors of a stage's output and make them autograd leaves, as if the next stage had received them."""
-    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.is_floating_point()), made)
+    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.is_floating_point()), outputs)

@@ -57,9 +57,9 @@ class DataFlowTracer(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         now, learned = self.staged.reached, False
-        given = tensors_of((args, kwargs or {}))
+        inputs = tensors_of((args, kwargs or {}))
         for t in (
-            given
+            inputs
             if func not in SHAPE_ONLY_ARGUMENT
             else tensors_of([t for k, t in enumerate(args) if k != SHAPE_ONLY_ARGUMENT[func]])
         ):
@@ -72,9 +72,9 @@ class DataFlowTracer(TorchFunctionMode):
                 learned = True
         if learned and func in READS_VALUES and now < len(self.staged.names):
             raise TaskError(reads_too_early(self.staged, now + 1, func))
-        versions = [version_of(t) for t in given]
+        versions = [version_of(t) for t in inputs]
         result = func(*args, **(kwargs or {}))
-        for t, version in zip(given, versions, strict=True):
+        for t, version in zip(inputs, versions, strict=True):
             if version_of(t) != version:
                 self._written(storage_of(t), now, func)
         for t in tensors_of(result):
@@ -83,10 +83,10 @@ class DataFlowTracer(TorchFunctionMode):
             mark(result, now)
         return result
 
-    def passes(self, k: int, made: Any) -> None:
-        """Record ``made`` as the output of the block with index ``k``."""
-        mark(made, k + 1)
-        for t in tensors_of(made):
+    def passes(self, k: int, output: Any) -> None:
+        """Record ``output`` as the output of the block with index ``k``."""
+        mark(output, k + 1)
+        for t in tensors_of(output):
             self._passed[storage_of(t)] = k
 
     def _written(self, memory: Memory, now: int, func: Any) -> None:
@@ -130,12 +130,12 @@ def storage_of(tensor: Tensor) -> Memory:
     return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
 
 
-def mark(made: Any, item: int) -> None:
-    """Record on each non-parameter tensor in ``made`` that it belongs to the model part with index ``item``.
+def mark(output: Any, item: int) -> None:
+    """Record on each non-parameter tensor in ``output`` that it belongs to the model part with index ``item``.
 
     The tracer uses this tag to detect a tensor that bypasses a block, as in a skip connection.
     """
-    for t in tensors_of(made):
+    for t in tensors_of(output):
         if not isinstance(t, nn.Parameter):
             setattr(t, MADE_AT, item)
 
@@ -173,13 +173,13 @@ def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
     task, model = staged.task, staged.model
     watched = TracedRun(staged)
     with buffers_restored(model) as before:
-        made, _ = watched.run(lambda: task.loss(model, batch), batch)
+        output, _ = watched.run(lambda: task.loss(model, batch), batch)
         written = [n for n, b in model.named_buffers() if not torch.equal(b, before[n])]
         with evaluating(model):
             made_then, parts = watched.run(lambda: task.evaluate(model, held_out), held_out)
             if loss_aside := "loss" not in parts:
                 watched.run(lambda: task.loss(model, held_out), held_out)
-        if differ := [k for k, (a, b) in enumerate(zip(made, made_then, strict=True)) if a != b]:
+        if differ := [k for k, (a, b) in enumerate(zip(output, made_then, strict=True)) if a != b]:
             raise Incompatible(
                 f"Block {staged.names[differ[0]]!r} of {type(task).__name__}'s model returns a different structure in "
                 "training than in validation. A pipeline always sends the same number of tensors. Return the same "
@@ -187,7 +187,7 @@ def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
             )
         uses = {n: sorted(at) or [default_item(staged, n)] for n, at in watched.flow.found.items()}
         check_written(staged, written, uses)
-    return DataFlow(uses, written, made, loss_aside)
+    return DataFlow(uses, written, output, loss_aside)
 
 
 class TracedRun:
@@ -213,16 +213,16 @@ class TracedRun:
         return list(self._kinds), returned
 
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        made = forward(*args, **kwargs)
-        self._kinds.append(made_of(made))
+        output = forward(*args, **kwargs)
+        self._kinds.append(made_of(output))
         if self._kinds[-1] is None:
             raise Incompatible(
-                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(made)}, but a "
+                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(output)}, but a "
                 "pipeline can send only a tensor or a plain tuple of tensors. Return one of these (a tuple may "
                 "contain None), or choose other blocks in the task's blocks(model)."
             )
-        self.flow.passes(k, made)
-        return made
+        self.flow.passes(k, output)
+        return output
 
 
 def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[int]]) -> None:

@@ -33,15 +33,15 @@ from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 class ForwardResult(NamedTuple):
     """The differentiable inputs and outputs of a stage's forward pass on one micro-batch."""
 
-    given: list[Tensor]
-    made: list[Tensor]
+    inputs: list[Tensor]
+    output: list[Tensor]
 
 
 def drop_unused_parameters(
-    model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, place: int
+    model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, pipeline_rank: int
 ) -> None:
     """Move the parameters that none of this worker's stages use to the meta device."""
-    away = [n for n, items in uses.items() if place not in chosen.workers_of(items)]
+    away = [n for n, items in uses.items() if pipeline_rank not in chosen.workers_of(items)]
     replace_parameters(model, meta_parameters(model, away))
 
 
@@ -49,8 +49,8 @@ class PipelineExecutor:
     """Runs the pipeline stages assigned to this worker, and exchanges activations and gradients with its neighbors.
 
     Args:
-        place: This worker's pipeline rank.
-        row: The global rank of each worker in the pipeline.
+        pipeline_rank: This worker's pipeline rank.
+        pipeline_group: The global rank of each worker in the pipeline.
         running: The names of the buffers that a training step writes to.
     """
 
@@ -59,13 +59,13 @@ class PipelineExecutor:
         ctx: Context,
         model: nn.Module,
         chosen: ChosenPipeline,
-        place: int,
-        row: Sequence[int],
+        pipeline_rank: int,
+        pipeline_group: Sequence[int],
         running: Collection[str],
     ) -> None:
         task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.config.deadline_s
         assert facts is not None
-        self.task, self.model, self.place, self.made_of = task, model, place, facts.made_of
+        self.task, self.model, self.pipeline_rank, self.made_of = task, model, pipeline_rank, facts.made_of
         self.through_time, self.num_items = facts.through_time, len(facts.items)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
         #: The trainable parameters of each stage.
@@ -79,18 +79,18 @@ class PipelineExecutor:
             (at, max(facts.uses[n])) for n, each in buffer_slots(model, running).items() for at in each
         ]
         orders = channel_order(self.program)
-        self.rank, self.order = row[place], issue_order(self.program, place)
+        self.rank, self.order = pipeline_group[pipeline_rank], issue_order(self.program, pipeline_rank)
         kind = NcclChannel if ctx.link.transport == "nccl" else Channel
-        self.out: dict[int, Channel] = {}  # by the peer's pipeline rank
-        self.into: dict[int, Channel] = {}
+        self.outgoing: dict[int, Channel] = {}  # by the peer's pipeline rank
+        self.incoming: dict[int, Channel] = {}
         for at, to in orders:
-            if at == place:
-                self.out[to] = kind(groups[channel_name(at, to)], True, row[to], deadline_s)
-            elif to == place:
-                self.into[at] = kind(groups[channel_name(at, to)], False, row[at], deadline_s)
+            if at == pipeline_rank:
+                self.outgoing[to] = kind(groups[channel_name(at, to)], True, pipeline_group[to], deadline_s)
+            elif to == pipeline_rank:
+                self.incoming[at] = kind(groups[channel_name(at, to)], False, pipeline_group[at], deadline_s)
         fail_together(self.channels)
-        self.coming = {at: len(orders[at, place]) for at in self.into}
-        self.own_stages = [k for k, worker in enumerate(self.program.placement) if worker == place]
+        self.num_incoming = {at: len(orders[at, pipeline_rank]) for at in self.incoming}
+        self.own_stages = [k for k, worker in enumerate(self.program.placement) if worker == pipeline_rank]
         self.last = len(self.stages) - 1
 
     @property
@@ -99,7 +99,7 @@ class PipelineExecutor:
 
     @property
     def channels(self) -> list[Channel]:
-        return [*self.out.values(), *self.into.values()]
+        return [*self.outgoing.values(), *self.incoming.values()]
 
     def step(
         self,
@@ -114,18 +114,18 @@ class PipelineExecutor:
         stage computes the losses. The other workers return zeros.
         """
         run = PipelineStep(self, batches, shares, seed, precision)
-        for at, channel in self.into.items():
-            channel.expect(self.coming[at])
+        for at, channel in self.incoming.items():
+            channel.expect(self.num_incoming[at])
         with self._seeded(run.seed_item):
             for each in self.order:
-                run.transfer(each) if isinstance(each, Transfer) else run.do(each)
+                run.transfer(each) if isinstance(each, Transfer) else run.execute(each)
         for channel in self.channels:
             channel.flush()
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
 
     def take(self, sender: int, tag: Any) -> list[Tensor]:
         """Return the message ``tag`` from the pipeline rank ``sender``. Only NCCL preserves its tensors' devices."""
-        message = (channel := self.into[sender]).take(tag)
+        message = (channel := self.incoming[sender]).take(tag)
         return [t if isinstance(channel, NcclChannel) else t.to(self.staged.device) for t in message]
 
     @contextmanager
@@ -156,21 +156,21 @@ class PipelineExecutor:
         result = None
         for stage in self.own_stages:
             items = self.stages[stage]
-            given = None
+            inputs = None
             if stage > 0:
                 before = self.program.placement[stage - 1]
-                if before != self.place:
-                    self.into[before].expect(1)
-                    self.into[before].post(("evaluate", stage))
-                tensors = kept.pop(stage) if before == self.place else self.take(before, ("evaluate", stage))
-                given = rebuild_output(self.made_of[items.start - 1], tensors)
-            made = self.staged.run(code, items.start, items.stop, given)
+                if before != self.pipeline_rank:
+                    self.incoming[before].expect(1)
+                    self.incoming[before].post(("evaluate", stage))
+                tensors = kept.pop(stage) if before == self.pipeline_rank else self.take(before, ("evaluate", stage))
+                inputs = rebuild_output(self.made_of[items.start - 1], tensors)
+            output = self.staged.run(code, items.start, items.stop, inputs)
             if stage == self.last:
-                result = made
-            elif (after := self.program.placement[stage + 1]) == self.place:
-                kept[stage + 1] = tensors_of(made)
+                result = output
+            elif (after := self.program.placement[stage + 1]) == self.pipeline_rank:
+                kept[stage + 1] = tensors_of(output)
             else:
-                self.out[after].send(("evaluate", stage + 1), [local_tensor(t) for t in tensors_of(made)])
+                self.outgoing[after].send(("evaluate", stage + 1), [local_tensor(t) for t in tensors_of(output)])
         for channel in self.channels:
             channel.flush()
         return result
@@ -186,13 +186,13 @@ class PipelineStep:
 
     def __init__(
         self,
-        work: PipelineExecutor,
+        executor: PipelineExecutor,
         batches: Sequence[Any],
         shares: Sequence[float],
         seed: int,
         precision: Callable[[], AbstractContextManager[Any]],
     ) -> None:
-        self.work, self.batches, self.shares, self.seed, self.precision = work, batches, shares, seed, precision
+        self.executor, self.batches, self.shares, self.seed, self.precision = executor, batches, shares, seed, precision
         self.losses: list[Tensor | float] = [0.0] * len(batches)
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
@@ -200,67 +200,69 @@ class PipelineStep:
         self.later: dict[tuple[int, int], Callable[[], None]] = {}
         self.kept: dict[Input, Sequence[Tensor]] = {}  # results that are yet to be sent, or used by this worker
 
-    def do(self, action: Action) -> None:
-        needs = self.work.program.needs(action)
-        given = self._take(needs) if needs is not None else None
+    def execute(self, action: Action) -> None:
+        needs = self.executor.program.needs(action)
+        inputs = self._take(needs) if needs is not None else None
         key = (action.stage, action.microbatch)
-        made: Sequence[Tensor] = ()
+        output: Sequence[Tensor] = ()
         if action.kind == "F":
-            made = self._forward(*key, given)
-        elif self.work.program.chunks > 1:
-            made = self._wave_back(*key, given)
+            output = self._forward(*key, inputs)
+        elif self.executor.program.chunks > 1:
+            output = self._wave_backward(*key, inputs)
         elif action.kind == "W":
             self.later.pop(key)()
         else:
             ran = self.ran.pop(key)
-            if given is None:
-                given = [torch.full_like(ran.made[0], self.shares[action.microbatch])]
-            outputs, grads = differentiable(zip(ran.made, given, strict=True))
+            if inputs is None:
+                inputs = [torch.full_like(ran.output[0], self.shares[action.microbatch])]
+            outputs, grads = differentiable(zip(ran.output, inputs, strict=True))
             if action.kind == "B":
-                made = full_backward(outputs, grads, ran.given)
+                output = full_backward(outputs, grads, ran.inputs)
             else:
-                made, self.later[key] = input_gradient(outputs, grads, ran.given, self.work.weights[action.stage])
-        if (gives := self.work.program.produces(action)) is not None:
-            self.kept[gives] = made
+                output, self.later[key] = input_gradient(
+                    outputs, grads, ran.inputs, self.executor.weights[action.stage]
+                )
+        if (gives := self.executor.program.produces(action)) is not None:
+            self.kept[gives] = output
 
     def transfer(self, transfer: Transfer) -> None:
         message, sender, receiver = transfer
-        if sender == self.work.place:
-            self.work.out[receiver].send(tuple(message), self.kept.pop(message))
+        if sender == self.executor.pipeline_rank:
+            self.executor.outgoing[receiver].send(tuple(message), self.kept.pop(message))
         else:
-            self.work.into[sender].post(tuple(message))
+            self.executor.incoming[sender].post(tuple(message))
 
     def _take(self, needs: Input) -> Sequence[Tensor]:
         if needs in self.kept:
             return self.kept.pop(needs)
-        stages = self.work.program.placement
-        maker = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
-        return self.work.take(maker, tuple(needs))
+        stages = self.executor.program.placement
+        sender = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
+        return self.executor.take(sender, tuple(needs))
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
-        work, items = self.work, self.work.stages[stage]
-        work.before_forward()
-        microbatch, chunk = divmod(piece, work.program.chunks)
-        given = as_received(rebuild_output(work.made_of[items.start - 1], received)) if received else None
+        executor, items = self.executor, self.executor.stages[stage]
+        executor.before_forward()
+        microbatch, chunk = divmod(piece, executor.program.chunks)
+        inputs = as_received(rebuild_output(executor.made_of[items.start - 1], received)) if received else None
         self.piece = piece
 
         def loss() -> Tensor:
-            return work.task.loss(work.model, self.batches[microbatch])
+            return executor.task.loss(executor.model, self.batches[microbatch])
 
         # A placeholder batch has zero weight and must not change running buffers.
-        written = [] if self.shares[microbatch] else [place for place, _ in work.staged.running]
-        if work.program.chunks > 1:
+        written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
+        if executor.program.chunks > 1:
             with discard_writes(written), self.precision():
-                tensors = self._wave(stage, microbatch).forward(chunk, given, loss)
-            if stage == work.last and tensors:
-                self._note_loss(tensors[0], microbatch)
+                tensors = self._wave(stage, microbatch).forward(chunk, inputs, loss)
+            if stage == executor.last and tensors:
+                self._record_loss(tensors[0], microbatch)
             return [local_tensor(t).detach() for t in tensors]
         with discard_writes(written), self.precision():
-            made = work.staged.run(loss, items.start, items.stop, given)
-        if stage == work.last:
-            self._note_loss(made, microbatch)
-        tensors = tensors_of(made)
-        leaves = [t for t in tensors_of(given) if t.requires_grad]
+            output = executor.staged.run(loss, items.start, items.stop, inputs)
+        if stage == executor.last:
+            self._record_loss(output, microbatch)
+        tensors = tensors_of(output)
+        leaves = [t for t in tensors_of(inputs) if t.requires_grad]
         self.ran[stage, microbatch] = ForwardResult(leaves, [t for t in tensors if t.is_floating_point()])
         return [local_tensor(t).detach() for t in tensors]
 
@@ -270,25 +272,27 @@ class PipelineStep:
         The seed depends on the part, the micro-batch and, for parts that run in time chunks, the chunk. Random numbers
         are therefore independent of the stage boundaries and the schedule.
         """
-        chunks, items = self.work.program.chunks, self.work.num_items
-        piece = self.piece if item in self.work.through_time else self.piece - self.piece % chunks
+        chunks, items = self.executor.program.chunks, self.executor.num_items
+        piece = self.piece if item in self.executor.through_time else self.piece - self.piece % chunks
         seed_everything(self.seed + piece * items + item)
 
-    def _note_loss(self, made: Any, microbatch: int) -> None:
-        check_loss(made, self.work.task)
-        self.losses[microbatch] = made.detach()
+    def _record_loss(self, output: Any, microbatch: int) -> None:
+        check_loss(output, self.executor.task)
+        self.losses[microbatch] = output.detach()
 
     def _wave(self, stage: int, microbatch: int) -> Wave:
-        work, key = self.work, (stage, microbatch)
+        executor, key = self.executor, (stage, microbatch)
         if key not in self.waves:
-            self.waves[key] = Wave(work.staged, work.stages[stage], work.through_time, work.program.chunks)
+            self.waves[key] = Wave(
+                executor.staged, executor.stages[stage], executor.through_time, executor.program.chunks
+            )
         return self.waves[key]
 
-    def _wave_back(self, stage: int, piece: int, grads: Sequence[Tensor] | None) -> list[Tensor]:
-        microbatch, chunk = divmod(piece, self.work.program.chunks)
+    def _wave_backward(self, stage: int, piece: int, grads: Sequence[Tensor] | None) -> list[Tensor]:
+        microbatch, chunk = divmod(piece, self.executor.program.chunks)
         wave = self._wave(stage, microbatch)
         if grads is None:  # the last stage, whose last chunk computed the loss
-            grads = [torch.full_like(loss, self.shares[microbatch]) for loss in wave.made[chunk]]
+            grads = [torch.full_like(loss, self.shares[microbatch]) for loss in wave.output[chunk]]
         back = wave.backward(chunk, grads)
         if chunk == 0:
             del self.waves[stage, microbatch]

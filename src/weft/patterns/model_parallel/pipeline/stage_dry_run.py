@@ -84,12 +84,12 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
 
 def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
     """Run ``code`` as a sequence of stages, split after every block, and return the last stage's result."""
-    made = None
+    output = None
     for item in range(staged.num_items):
         elsewhere = [n for n, items in uses.items() if item not in items]
         try:
             with replaced_parameters(staged.model, meta_parameters(staged.model, elsewhere)):
-                made = staged.run(code, item, item + 1, made)
+                output = staged.run(code, item, item + 1, output)
         except WeftError:
             raise
         except Exception as error:  # the task's code can raise anything on the meta device
@@ -100,12 +100,12 @@ def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method
                 f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0][:300]}. Change that code so that "
                 "it does not read tensor values, or use --pattern sharded."
             ) from error
-    return made
+    return output
 
 
-def values_of(made: Any) -> list[Tensor]:
+def values_of(output: Any) -> list[Tensor]:
     """Return a loss, or the sums and counts of a dict of metrics, as a list of float64 tensors."""
-    values = [each for pair in made.values() for each in pair] if isinstance(made, Mapping) else [made]
+    values = [each for pair in output.values() for each in pair] if isinstance(output, Mapping) else [output]
     return [torch.as_tensor(value, dtype=torch.float64).detach() for value in values]
 
 

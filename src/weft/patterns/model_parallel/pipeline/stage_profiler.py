@@ -196,8 +196,8 @@ class TimedPass:
         num = staged.num_items
         model = staged.model
         self.staged, self.split = staged, split
-        self.given: list[list[Tensor]] = [[]]
-        self.made: list[list[Tensor]] = []
+        self.inputs: list[list[Tensor]] = [[]]
+        self.output: list[list[Tensor]] = []
         self.forward_s, self.saved = [0.0] * num, [0] * num
         self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
         self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
@@ -206,7 +206,7 @@ class TimedPass:
         with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
             loss = staged.run(lambda: staged.task.loss(staged.model, batch), 0, num, None)
         self.forward_s[-1] = time.perf_counter() - self._begun
-        self.made.append([loss])
+        self.output.append([loss])
         grads = [torch.ones_like(loss)]
         self._later: list[tuple[int, Callable[[], None]]] = []
         for k in reversed(range(num)):
@@ -215,9 +215,9 @@ class TimedPass:
             self._catch_up(waiting)
         self._catch_up(self._later)
         self._later.clear()
-        self.output_bytes = [sum(t.numel() * t.element_size() for t in made) for made in self.made[:-1]] + [0]
-        self.made.clear()
-        self.given.clear()
+        self.output_bytes = [sum(t.numel() * t.element_size() for t in output) for output in self.output[:-1]] + [0]
+        self.output.clear()
+        self.inputs.clear()
 
     def _catch_up(self, waiting: Sequence[tuple[int, Callable[[], None]]]) -> None:
         """Compute and time the deferred weight gradients in ``waiting``.
@@ -231,13 +231,13 @@ class TimedPass:
             self.weight_gradient_s[k] = time.perf_counter() - begin
 
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        made = forward(*args, **kwargs)
+        output = forward(*args, **kwargs)
         self.forward_s[k] = time.perf_counter() - self._begun
-        given = as_received(made)
-        self.made.append(tensors_of(made))
-        self.given.append([t for t in tensors_of(given) if t.requires_grad])
+        inputs = as_received(output)
+        self.output.append(tensors_of(output))
+        self.inputs.append([t for t in tensors_of(inputs) if t.requires_grad])
         self._begun = time.perf_counter()
-        return given
+        return inputs
 
     def _save(self, tensor: Tensor) -> Tensor:
         mine = local_tensor(tensor)
@@ -247,14 +247,14 @@ class TimedPass:
         return tensor
 
     def _backward(self, k: int, grads: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> list[Tensor]:
-        given, floats = self.given[k], [t for t in self.made[k] if t.is_floating_point()]
-        made, grads = differentiable(zip(floats, grads, strict=True))
+        inputs, floats = self.inputs[k], [t for t in self.output[k] if t.is_floating_point()]
+        output, grads = differentiable(zip(floats, grads, strict=True))
         begin = time.perf_counter()
-        if not made or not self.split:
-            back = full_backward(made, grads, given)
+        if not output or not self.split:
+            back = full_backward(output, grads, inputs)
             self.backward_s[k] = self.input_gradient_s[k] = time.perf_counter() - begin
             return back
-        back, later = self._try(k, lambda: input_gradient(made, grads, given, weights))
+        back, later = self._try(k, lambda: input_gradient(output, grads, inputs, weights))
         self.input_gradient_s[k] = time.perf_counter() - begin
         self._later.append((k, later))
         return back

@@ -36,14 +36,14 @@ CALLED = "_call_impl"  # the Module method that runs forward with its hooks, whi
 
 
 class StageEnded(BaseException):
-    """Raised to exit the task's code after a stage's last block. The ``made`` attribute holds that block's output.
+    """Raised to exit the task's code after a stage's last block. The ``output`` attribute holds that block's output.
 
     It derives from ``BaseException``, so that ``except Exception`` in the task's code does not catch it.
     """
 
-    def __init__(self, made: Any) -> None:
+    def __init__(self, output: Any) -> None:
         super().__init__()
-        self.made = made
+        self.output = output
 
 
 class StagedModel:
@@ -59,7 +59,7 @@ class StagedModel:
         self.num_items = len(names) + 1
         self.begin, self.end = 0, self.num_items  # item range of the current stage
         self.device = next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu"))
-        self.given: Any = None  # output of the last block before the stage
+        self.inputs: Any = None  # output of the last block before the stage
         self.reached = 0  # number of completed items
         #: Runs a block: (index, forward, args, kwargs) -> output.
         self.compute: Callable[[int, Callable[..., Any], Any, Any], Any] = call_directly
@@ -71,13 +71,13 @@ class StagedModel:
         self.meta_results: dict[Any, Any] = {}  # the same cache for individual operations
         self.calls: list[Callable[..., Any]] = [block._call_impl for block in self.blocks]
         for k, block in enumerate(self.blocks):
-            vars(block)[CALLED] = self._instead_of(self.calls[k], k)
+            vars(block)[CALLED] = self._wrap_block(self.calls[k], k)
 
     def undo(self) -> None:
         for block in self.blocks:
             del vars(block)[CALLED]
 
-    def _instead_of(self, call: Callable[..., Any], k: int) -> Callable[..., Any]:
+    def _wrap_block(self, call: Callable[..., Any], k: int) -> Callable[..., Any]:
         def run(*args: Any, **kwargs: Any) -> Any:
             if torch._C._current_graph_task_id() >= 0:
                 raise TaskError(
@@ -88,16 +88,16 @@ class StagedModel:
             if k != self.reached:
                 raise TaskError(out_of_order(self.task, self.names, k, self.reached))
             if k == self.begin - 1:
-                made = self.given
+                output = self.inputs
             elif k < self.begin - 1:
-                made = self._meta_result(k, call, args, kwargs)
+                output = self._meta_result(k, call, args, kwargs)
             else:
-                made = self.compute(k, call, args, kwargs)
+                output = self.compute(k, call, args, kwargs)
             self.reached = k + 1
             if self.reached == self.end:
-                raise StageEnded(made)
+                raise StageEnded(output)
             self.on_item(self.reached)
-            return made
+            return output
 
         return run
 
@@ -115,31 +115,31 @@ class StagedModel:
                 self._block_results[key] = tree_map_only(Tensor, local_tensor, call(*args, **kwargs))
         return tree_map_only(Tensor, torch.empty_like, self._block_results[key])
 
-    def run(self, code: Callable[[], Any], begin: int, end: int, given: Any) -> Any:
+    def run(self, code: Callable[[], Any], begin: int, end: int, inputs: Any) -> Any:
         """Run the items in ``range(begin, end)`` as one pipeline stage.
 
         Args:
             code: A function that calls the model, such as the task's loss on a batch.
-            given: The output of the previous stage, or None for the first stage.
+            inputs: The output of the previous stage, or None for the first stage.
 
         Returns:
             The output of the stage's last block. The final stage returns the result of ``code`` instead.
         """
-        self.begin, self.end, self.given, self.reached = begin, end, given, 0
+        self.begin, self.end, self.inputs, self.reached = begin, end, inputs, 0
         self.on_item(0)
         try:
             if begin == 0:
-                made = code()
+                output = code()
             else:
                 # Protect the buffers of earlier items, which another stage on this worker may already have updated.
                 with discard_writes([place for place, last in self.running if last < begin]), BeforeStage(self):
-                    made = code()
+                    output = code()
         except StageEnded as ended:
-            made = tree_map_only(DTensor, lambda t: t.full_tensor(), ended.made)
+            output = tree_map_only(DTensor, lambda t: t.full_tensor(), ended.output)
         finally:
-            self.given = None
+            self.inputs = None
             self.begin, self.end = 0, self.num_items
-        return made
+        return output
 
 
 def call_directly(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -181,33 +181,37 @@ class BeforeStage(TorchFunctionMode):
         leaves, spec = tree_flatten((args, kwargs))
         name, known = getattr(func, "__name__", ""), self.staged.meta_results
         # in-place operations cannot be cached
-        lasts = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)
-        key = (func, spec, *(layout_of(t) if isinstance(t, Tensor) else repr(t) for t in leaves)) if lasts else None
+        is_cacheable = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)
+        key = (
+            (func, spec, *(layout_of(t) if isinstance(t, Tensor) else repr(t) for t in leaves))
+            if is_cacheable
+            else None
+        )
         if key in known:
             return tree_map_only(MetaTensor, lambda t: t(), known[key])
         args, kwargs = tree_map_only(Tensor, to_meta, (args, kwargs))
         try:
-            made = func(*args, **kwargs) if func not in MOVES else moved(func, args, kwargs)
+            output = func(*args, **kwargs) if func not in MOVES else moved(func, args, kwargs)
         except RuntimeError as error:
             if "meta" not in str(error):
                 raise
             raise TaskError(reads_too_early(self.staged, self.staged.begin, func)) from error
         if (
-            lasts
+            is_cacheable
             and len(known) < MAX_CACHED_SHAPES
-            and type(made) in (Tensor, tuple, list)
-            and all_plain(tree_flatten(made)[0])
+            and type(output) in (Tensor, tuple, list)
+            and all_plain(tree_flatten(output)[0])
         ):
-            known[key] = tree_map_only(Tensor, lambda t: MetaTensor(*layout_of(t)), made)
-        return made
+            known[key] = tree_map_only(Tensor, lambda t: MetaTensor(*layout_of(t)), output)
+        return output
 
 
 def to_meta(tensor: Tensor) -> Tensor:
     """Return ``tensor.to("meta")``, in a way that also works for DTensors in inference mode."""
     if tensor.is_meta:
         return tensor
-    made: Tensor = torch.ops.aten._to_copy.default(tensor, device=torch.device("meta"))
-    return made
+    output: Tensor = torch.ops.aten._to_copy.default(tensor, device=torch.device("meta"))
+    return output
 
 
 @dataclass(frozen=True)
@@ -334,8 +338,8 @@ def min_microbatch_size(model: nn.Module) -> int:
 # Tensors that cross a stage boundary
 
 
-def tensors_of(made: Any) -> list[Tensor]:
-    return [t for t in tree_flatten(made)[0] if isinstance(t, Tensor)]
+def tensors_of(output: Any) -> list[Tensor]:
+    return [t for t in tree_flatten(output)[0] if isinstance(t, Tensor)]
 
 
 def rebuild_output(made_of: Any, tensors: Sequence[Tensor]) -> Any:
@@ -353,25 +357,25 @@ def rebuild_output(made_of: Any, tensors: Sequence[Tensor]) -> Any:
 TENSOR, NOTHING = 0, -1
 
 
-def made_of(made: Any) -> Any:
+def made_of(output: Any) -> Any:
     """Return a serializable description of the structure of a block's output, for use with ``rebuild_output``.
 
     A tensor is described by ``TENSOR``, and a plain tuple by a list with one description per element (``NOTHING`` for
     an element that is None). Return None for any other output, which a pipeline cannot send.
     """
-    if isinstance(made, Tensor):
+    if isinstance(output, Tensor):
         return TENSOR
-    if type(made) is not tuple or not tensors_of(made):
+    if type(output) is not tuple or not tensors_of(output):
         return None
-    parts = [NOTHING if each is None else made_of(each) for each in made]
+    parts = [NOTHING if each is None else made_of(each) for each in output]
     return None if None in parts else parts
 
 
-def describe_output(made: Any) -> str:
+def describe_output(output: Any) -> str:
     """Describe a block's output for an error message, such as "tensor" or "tuple of 2 (Tensor, tuple)"."""
-    if isinstance(made, tuple | list):
-        return f"{type(made).__name__} of {len(made)} ({', '.join(type(each).__name__ for each in made)})"
-    return "tensor" if isinstance(made, Tensor) else type(made).__name__
+    if isinstance(output, tuple | list):
+        return f"{type(output).__name__} of {len(output)} ({', '.join(type(each).__name__ for each in output)})"
+    return "tensor" if isinstance(output, Tensor) else type(output).__name__
 
 
 def ignore(item: int) -> None: ...

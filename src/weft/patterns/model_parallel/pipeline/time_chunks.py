@@ -54,8 +54,8 @@ class Wave:
 
     def __init__(self, staged: StagedModel, items: range, through_time: range, chunks: int) -> None:
         self.staged, self.items, self.inside, self.chunks = staged, items, through_time, chunks
-        self.given: list[list[Tensor]] = [[] for _ in range(chunks)]
-        self.made: list[list[Tensor]] = [[] for _ in range(chunks)]
+        self.inputs: list[list[Tensor]] = [[] for _ in range(chunks)]
+        self.output: list[list[Tensor]] = [[] for _ in range(chunks)]
         #: For each chunk, pairs of an output and the detached leaf that replaces it.
         self.seams: list[list[tuple[Tensor, Tensor]]] = [[] for _ in range(chunks)]
         self.states: dict[int, Any] = {}  # the state of each block, for the next chunk
@@ -64,7 +64,7 @@ class Wave:
             tuple[Tensor, list[Tensor]]
         ] = []  # (tensor computed before the first chunk, the leaves that replace it)
         self.ends: list[Tensor] = []  # the output of the last recurrent block, by chunk
-        self.now = 0
+        self.chunk = 0
 
     @property
     def receives(self) -> bool:
@@ -76,40 +76,40 @@ class Wave:
         """Whether the stage includes code that follows the recurrent blocks, which runs only at the last time chunk."""
         return self.items.stop > self.inside.stop
 
-    def forward(self, chunk: int, given: Any, code: Callable[[], Any]) -> list[Tensor]:
+    def forward(self, chunk: int, inputs: Any, code: Callable[[], Any]) -> list[Tensor]:
         """Run the forward pass of one time chunk, and return the stage's floating-point outputs for that chunk, if any.
 
         Args:
-            given: The input received from the previous stage, or None.
+            inputs: The input received from the previous stage, or None.
             code: A function that computes the task's loss on the micro-batch.
         """
-        self.now, first, last = chunk, chunk == 0, chunk == self.chunks - 1
+        self.chunk, first, last = chunk, chunk == 0, chunk == self.chunks - 1
         begin, end, inside = self.items.start, self.items.stop, self.inside
-        self.given[chunk] = [t for t in tensors_of(given) if t.requires_grad]
+        self.inputs[chunk] = [t for t in tensors_of(inputs) if t.requires_grad]
         if end <= inside.start:
-            made = self._run(code, begin, end, given) if first else None
+            output = self._run(code, begin, end, inputs) if first else None
         elif begin > inside.stop:
-            made = self._run(code, begin, end, given) if last else None
+            output = self._run(code, begin, end, inputs) if last else None
         elif begin == inside.stop:
-            self.ends.append(given[0])
-            made = self._run(code, begin, end, self._joined(given[1])) if last else None
+            self.ends.append(inputs[0])
+            output = self._run(code, begin, end, self._joined(inputs[1])) if last else None
         else:
             end = end if last else min(end, inside.stop)
             if begin <= inside.start and not first:  # the preceding code already ran at the first chunk
                 self.staged.on_item(inside.start)
-                given = self._compute(inside.start, self.staged.calls[inside.start], (), {})
+                inputs = self._compute(inside.start, self.staged.calls[inside.start], (), {})
                 begin = inside.start + 1
-            made = given if begin == end else self._run(code, begin, end, given)
+            output = inputs if begin == end else self._run(code, begin, end, inputs)
             if self.finishes and not last:
-                made = None
-        tensors = [t for t in tensors_of(made) if t.is_floating_point()]
-        self.made[chunk] = tensors
+                output = None
+        tensors = [t for t in tensors_of(output) if t.is_floating_point()]
+        self.output[chunk] = tensors
         return tensors
 
-    def _run(self, code: Callable[[], Any], begin: int, end: int, given: Any) -> Any:
+    def _run(self, code: Callable[[], Any], begin: int, end: int, inputs: Any) -> Any:
         outer, self.staged.compute = self.staged.compute, self._compute
         try:
-            return self.staged.run(code, begin, end, given)
+            return self.staged.run(code, begin, end, inputs)
         finally:
             self.staged.compute = outer
 
@@ -118,24 +118,24 @@ class Wave:
             return forward(*args, **kwargs)
         x, state = input_and_state(*args, **kwargs)
         if k == self.inside.start:
-            if self.now == 0:
+            if self.chunk == 0:
                 state = self._open(x, state)
-            x = self.parts[self.now]
-        if self.now > 0:
+            x = self.parts[self.chunk]
+        if self.chunk > 0:
             state = self.states[k]
         y, after = forward(x) if state is None else forward(x, state)
-        if self.now < self.chunks - 1:
+        if self.chunk < self.chunks - 1:
             self.states[k] = self._seam(after)
         if k == self.inside.stop - 1 and self.finishes:
             self.ends.append(self._seam(y))
-            if self.now == self.chunks - 1:
+            if self.chunk == self.chunks - 1:
                 return self._joined(self._seam(after))
         return y, after
 
-    def _seam(self, made: Any) -> Any:
-        goes_on = leaves_of(made)
-        self.seams[self.now] += zip(tensors_of(made), tensors_of(goes_on), strict=True)
-        return goes_on
+    def _seam(self, output: Any) -> Any:
+        detached = leaves_of(output)
+        self.seams[self.chunk] += zip(tensors_of(output), tensors_of(detached), strict=True)
+        return detached
 
     def _open(self, x: Tensor, state: Any) -> Any:
         """Split the first recurrent block's input into time chunks, and return the detached initial ``state``."""
@@ -158,16 +158,18 @@ class Wave:
 
         ``grads`` holds the gradients of the tensors that ``forward`` returned for the chunk.
         """
-        made, grads = self.made[chunk], list(grads)
-        if self.finishes and made:  # the code after the recurrent blocks has its own graph, so it goes first
-            backpropagate(zip(made, grads, strict=True))
-            made, grads = [], []
+        output, grads = self.output[chunk], list(grads)
+        if self.finishes and output:  # the code after the recurrent blocks has its own graph, so it goes first
+            backpropagate(zip(output, grads, strict=True))
+            output, grads = [], []
         seams = self.seams[chunk]
-        backpropagate([*zip(made, grads, strict=True), *((t, take_grad(leaf)) for t, leaf in seams if t.requires_grad)])
+        backpropagate(
+            [*zip(output, grads, strict=True), *((t, take_grad(leaf)) for t, leaf in seams if t.requires_grad)]
+        )
         if chunk == 0:
             backpropagate(self._grads_of_whole())
-        back = [take_grad(t) for t in self.given[chunk]]
-        self.made[chunk], self.seams[chunk], self.given[chunk] = [], [], []
+        back = [take_grad(t) for t in self.inputs[chunk]]
+        self.output[chunk], self.seams[chunk], self.inputs[chunk] = [], [], []
         return back
 
     def _grads_of_whole(self) -> Iterator[tuple[Tensor, Tensor]]:
@@ -182,8 +184,8 @@ def backpropagate(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
     full_backward(*differentiable(pairs), [])
 
 
-def leaves_of(made: Any) -> Any:
-    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.requires_grad), made)
+def leaves_of(output: Any) -> Any:
+    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.requires_grad), output)
 
 
 def input_and_state(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
@@ -222,9 +224,9 @@ def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks
         staged.undo()
 
 
-def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
+def check(staged: StagedModel, recurrent_blocks: Sequence[int], chunks: int) -> None:
     who = f"{type(staged.task).__name__}'s model"
-    if not carrying:
+    if not recurrent_blocks:
         raise Incompatible(
             f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {REMEDY}, or "
             "have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
@@ -240,13 +242,13 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
 
 @torch.no_grad()
 @full_precision()
-def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: int) -> list[int]:
+def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], chunks: int) -> list[int]:
     """Check that the recurrent blocks give the same output with and without time chunks, and return the chunk lengths.
 
-    Raise TaskError if the outputs differ. ``carrying`` holds the indices of the recurrent blocks.
+    Raise TaskError if the outputs differ. ``recurrent_blocks`` holds the indices of the recurrent blocks.
     """
     who = f"{type(staged.task).__name__}'s model"
-    inside = range(carrying[0], carrying[-1] + 1)
+    inside = range(recurrent_blocks[0], recurrent_blocks[-1] + 1)
     first, last = staged.names[inside.start], staged.names[inside.stop - 1]
     training = staged.model.training
 

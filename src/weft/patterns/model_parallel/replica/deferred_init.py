@@ -68,9 +68,9 @@ class DeferredInit(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        given = tensors_of((args, kwargs))
-        if not any(t.is_meta for t in given):
-            if given or "device" not in {a.name for a in func._schema.arguments}:
+        inputs = tensors_of((args, kwargs))
+        if not any(t.is_meta for t in inputs):
+            if inputs or "device" not in {a.name for a in func._schema.arguments}:
                 return func(*args, **kwargs)
             asked = torch.device(kwargs.get("device") or "cpu")
             described = func(*args, **kwargs | {"device": META})
@@ -161,7 +161,7 @@ class DeferredInit(TorchDispatchMode):
         """
         wanted, needed = {key}, []
         for done in reversed(self.log):
-            if wanted & (done.writes | {made.key for _, made in done.makes}):
+            if wanted & (done.writes | {output.key for _, output in done.makes}):
                 needed.append(done)
                 wanted |= done.reads
         memory: dict[int, torch.UntypedStorage] = {}
@@ -185,11 +185,11 @@ def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
 
     args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
     results = tensors_of(done.op(*args, **kwargs))
-    for index, made in done.makes:
+    for index, output in done.makes:
         result = results[index]
-        if result.stride() != made.stride or result.storage_offset() != made.offset:
+        if result.stride() != output.stride or result.storage_offset() != output.offset:
             raise CannotDefer(f"{done.op} returns a different memory layout than on the meta device")
-        memory[made.key] = result.untyped_storage()
+        memory[output.key] = result.untyped_storage()
 
 
 def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:

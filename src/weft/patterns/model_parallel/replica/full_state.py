@@ -74,13 +74,13 @@ class FullState:
         with ReadFullValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}
         # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
-        told = all_gather_object(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
+        gathered = all_gather_object(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
         states: dict[str, dict[str, Any]] = {}
         for name in self.trained:
             holder = self.position.holders(name)[0]
-            if name not in told[holder][0]:
+            if name not in gathered[holder][0]:
                 continue
-            kept: dict[str, Any] = told[holder][0][name]
+            kept: dict[str, Any] = gathered[holder][0][name]
             tensors: dict[str, tuple[Tensor, int]] = {}
             for key, kind in kept.items():
                 if not isinstance(kind, dict):
@@ -95,7 +95,7 @@ class FullState:
             states[name] = {k: None if isinstance(v, dict) else scalar(v) for k, v in kept.items()}
             states[name] |= self._gather(tensors)
         groups = [
-            dict(group) | {"params": [n for n in self.trained if any(n in at[1][k] for at in told)]}
+            dict(group) | {"params": [n for n in self.trained if any(n in at[1][k] for at in gathered)]}
             for k, group in enumerate(own["param_groups"])
         ]
         return {"state": states, "param_groups": groups}

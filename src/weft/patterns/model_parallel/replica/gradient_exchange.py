@@ -104,7 +104,7 @@ class SplitMean(GradientAllReduce):
         for clip in replica.chain:
             if isinstance(clip, ClipNorm):
                 clip.norm = gradient_norm(gradients, replica.mesh_position)
-        are_plain = replica.stepped_parts.are_plain
+        are_plain = replica.optimizer_shards.are_plain
         entries = {n: Dense(local(gradient) if are_plain else gradient) for n, gradient in gradients.items()}
         return Update(cast(Any, entries), sum(replica.report.weights), update.version)
 
@@ -142,7 +142,7 @@ class SplitMean(GradientAllReduce):
             self.flat.restore(kept["state"], kept["own"])
 
     def close(self) -> None:
-        self.replica.at_end.close()
+        self.replica.cleanup.close()
 
 
 def dense_tensors(update: Update) -> Iterable[tuple[str, Tensor]]:

@@ -95,19 +95,19 @@ def forget_forward(model: nn.Module) -> None:
 
 
 def check(model: nn.Module, device: str) -> None:
-    cure = "or use --pattern allreduce"
+    remedy = "or use --pattern allreduce"
     if any(isinstance(m, torch.jit.ScriptModule) or hasattr(m, "_orig_mod") for m in model.modules()):
         raise Incompatible(
-            f"`sharded` cannot shard a compiled model. Pass the uncompiled model to run.prepare, {cure}."
+            f"`sharded` cannot shard a compiled model. Pass the uncompiled model to run.prepare, {remedy}."
         )
     if type(model).forward is nn.Module.forward:
         raise Incompatible(
             f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward() "
-            f"method. Wrap it in a module that has one, {cure}."
+            f"method. Wrap it in a module that has one, {remedy}."
         )
     if any(getattr(module, "sparse", False) is True for module in model.modules()):
         raise Incompatible(
-            f"`sharded` does not support sparse gradients. Set sparse=False on the model's embedding layers, {cure}."
+            f"`sharded` does not support sparse gradients. Set sparse=False on the model's embedding layers, {remedy}."
         )
     for name, p in model.named_parameters():
         if p.device.type != device:
@@ -117,7 +117,7 @@ def check(model: nn.Module, device: str) -> None:
             )
         if not p.dim():
             raise Incompatible(
-                f"`sharded` splits parameters by rows, but {name!r} is a scalar. Give it the shape (1,), {cure}."
+                f"`sharded` splits parameters by rows, but {name!r} is a scalar. Give it the shape (1,), {remedy}."
             )
 
 

@@ -91,7 +91,7 @@ class ModelPartitioner:
         if self.position.chosen is not None:
             self._keep_stages(model, self.position.chosen)
         if tensor is not None:
-            parallelize_model(model, tensor, self.mesh[TENSOR], self._initialise)
+            parallelize_model(model, tensor, self.mesh[TENSOR], self._initialize)
         if self.position.layout.sharded == 1:
             self._complete(model, model, tensor)
             for module in model.modules():
@@ -118,7 +118,7 @@ class ModelPartitioner:
         self.broadcasts = False
         drop_unused_parameters(model, position.uses, chosen, position.pipeline_rank)
 
-    def _initialise(self, module: nn.Module) -> None:
+    def _initialize(self, module: nn.Module) -> None:
         """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers' devices."""
         undistributed = [t for _, t in all_tensors(module) if not isinstance(t, DTensor)]
         if self.deferred is not None:
@@ -134,6 +134,6 @@ class ModelPartitioner:
 
         Parameters that are used together with sharded activations (``tensor.within``) become replicated DTensors.
         """
-        self._initialise(part)
+        self._initialize(part)
         if tensor is not None:
             replicate_parameters(model, part, tensor.within, self.first_names, self.mesh[TENSOR])

@@ -47,32 +47,37 @@ class SplitReplica(Replica):
 
     computes_jointly = True
 
-    def __init__(self, ctx: Context, pattern: SplitPattern, **settings: Any) -> None:
+    def __init__(
+        self,
+        ctx: Context,
+        pattern: SplitPattern,
+        **settings: Any,
+    ) -> None:
         self.split = pattern.split(ctx.facts, ctx.world)
         self.layout = self.split.layout
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen)
         self.full_state = FullState(self.mesh_position, ctx.facts.params)
         self.gather_log = GatherLog()
         self.pipeline: PipelineExecutor | None = None
-        self.at_end = ExitStack()
+        self.cleanup = ExitStack()
         #: A pipeline allocates new gradients for every micro-batch, and the kernel would zero that memory each time.
         #: The allocator is therefore told to keep freed memory, but only after the first step has made the last
         #: long-lived allocations.
-        self.keeps_freed_next = self.layout.sharded == self.layout.tensor == 1
-        threshold_mib = 1 if self.keeps_freed_next else 4
+        self.should_retain_memory = self.layout.sharded == self.layout.tensor == 1
+        threshold_mib = 1 if self.should_retain_memory else 4
         release_large_blocks(threshold_mib << 20)
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error:
-            on_error.callback(self.at_end.close)
+            on_error.callback(self.cleanup.close)
             super().__init__(ctx, **settings)
             if self.link.world > 1:
-                self.at_end.enter_context(forbid_replacement(self.model, type(self.task).__name__))
+                self.cleanup.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
 
-        self.stepped_parts = OptimizerShards(self.optimizer, self.params, self.link.world)
-        self.stepped = self.stepped_parts.params
-        self.optimizer_state = lambda: self.full_state.of_optimizer(self.stepped_parts, self.params)
+        self.optimizer_shards = OptimizerShards(self.optimizer, self.params, self.link.world)
+        self.stepped = self.optimizer_shards.params
+        self.optimizer_state = lambda: self.full_state.of_optimizer(self.optimizer_shards, self.params)
         self.num_groups = len(self.optimizer.param_groups)
 
     @property
@@ -93,7 +98,7 @@ class SplitReplica(Replica):
         self.first_names = first_names(model)
 
         # Keep only this worker's stages and shards.
-        mesh = self.at_end.enter_context(device_mesh(position))
+        mesh = self.cleanup.enter_context(device_mesh(position))
         partitioner = ModelPartitioner(
             position,
             mesh,
@@ -122,18 +127,19 @@ class SplitReplica(Replica):
         facts = ctx.facts.pipeline
         assert facts is not None
         self.pieces = facts.microbatches
-        self.shared_by_stages = [p for n, p in model.named_parameters() if len(self.mesh_position.holders(n)) > 1]
+        holders = self.mesh_position.holders
+        self.shared_by_stages = [p for name, p in model.named_parameters() if len(holders(name)) > 1]
         self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
         self.pipeline = PipelineExecutor(
             ctx,
             model,
             chosen,
-            place=self.mesh_position.pipeline_rank,
-            row=next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row),
+            pipeline_rank=self.mesh_position.pipeline_rank,
+            pipeline_group=next(ranks for ranks in self.layout.groups(PIPELINE) if ctx.rank in ranks),
             running={b.name for b in ctx.facts.running},
         )
         self.pipeline.before_forward = self._check_frozen
-        self.at_end.callback(self.pipeline.close)
+        self.cleanup.callback(self.pipeline.close)
         self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
 
     def _broadcast_model(self) -> None:
@@ -143,10 +149,10 @@ class SplitReplica(Replica):
         return make_optimizer(self.task, self.model, self.ctx.device)
 
     def apply(self, update: Update) -> None:
-        with self.stepped_parts.reading():
+        with self.optimizer_shards.reading():
             super().apply(update)
-        if self.keeps_freed_next:
-            self.keeps_freed_next = False
+        if self.should_retain_memory:
+            self.should_retain_memory = False
             retain_freed_memory()
 
     def check_task_writes(self) -> None:
@@ -164,7 +170,7 @@ class SplitReplica(Replica):
         """Compute this step's gradients, and subtract the time spent communicating from the reported compute time."""
         link_before = self._seconds_in_links()
         wait_before = self.pipeline.waited_s if self.pipeline else 0.0
-        self.stepped_parts.clear_gradients()
+        self.optimizer_shards.clear_gradients()
         self.gather_log.begin()
         with explain_mismatch(self.layout), self._tensor_parallel():
             update = super().gradients()
@@ -185,7 +191,10 @@ class SplitReplica(Replica):
         return update
 
     def _seconds_in_links(self) -> float:
-        links = [self.link, *(link for name, link in self.ctx.groups.items() if name not in self.background_groups)]
+        links = [self.link]
+        for name, link in self.ctx.groups.items():
+            if name not in self.background_groups:
+                links.append(link)
         return sum(link.traffic.busy_s + link.traffic.wait_s for link in links)
 
     def _tensor_parallel(self) -> AbstractContextManager[Any]:
@@ -231,7 +240,9 @@ class SplitReplica(Replica):
         """Return the names of the parameters that received a gradient from this worker's local batch."""
         if self.layout.sharded > 1:
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
-        return update.entries if self.drawn else ()
+        if not self.drawn:
+            return ()
+        return update.entries
 
     def non_finite_parameters(self) -> list[str]:
         own = {n for n, p in self.params.items() if not local(p).isfinite().all()}
@@ -241,7 +252,11 @@ class SplitReplica(Replica):
 
     # Pipeline
 
-    def _compute_in_stages(self, pipeline: PipelineExecutor, draw: Draw) -> tuple[float, float, float]:
+    def _compute_in_stages(
+        self,
+        pipeline: PipelineExecutor,
+        draw: Draw,
+    ) -> tuple[float, float, float]:
         """Run the forward and backward passes of a local batch through the pipeline.
 
         Return the data loading time in seconds, the weighted sum of the micro-batch losses, and the sum of their
@@ -317,7 +332,11 @@ class SplitReplica(Replica):
         gathered = {n: (full_tensor(total), count) for n, (total, count) in parts.items()}
         return gathered if self.mesh_position.reports else {}  # count each local batch only once
 
-    def _evaluate_in_stages(self, pipeline: PipelineExecutor, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
+    def _evaluate_in_stages(
+        self,
+        pipeline: PipelineExecutor,
+        batch: Any,
+    ) -> Mapping[str, tuple[Tensor, float]]:
         """Evaluate ``batch`` through the pipeline.
 
         The worker with the last stage returns each metric's sum and count. The other workers return an empty dict.

@@ -114,7 +114,7 @@ class TensorParallelTrial:
             for n, p in self.model.named_parameters()
             if isinstance(p, DTensor) and any(at.is_shard() for at in p.placements)
         ]
-        self.parted = track_sharded_outputs(find_blocks(task, self.model, apart=False))
+        self.parted = track_sharded_outputs(find_blocks(task, self.model, disjoint=False))
         self._between_pairs: AbstractContextManager[Any] = nullcontext()
         if facts.spread:
             who = type(task).__name__

@@ -32,9 +32,9 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     dimension, such as a mask, is not sharded.
     """
     parts = [t for t in (*args, *kwargs.values()) if isinstance(t, DTensor)]
-    mesh, cuttable = parts[0].device_mesh, (Shard(0), Shard(1))
-    like = next((t for t in parts if any(p in cuttable for p in t.placements)), parts[0])
-    at = [p if p in cuttable else Replicate() for p in like.placements]
+    mesh, shardable = parts[0].device_mesh, (Shard(0), Shard(1))
+    like = next((t for t in parts if any(p in shardable for p in t.placements)), parts[0])
+    at = [p if p in shardable else Replicate() for p in like.placements]
 
     def part(value: Any) -> Any:
         if not isinstance(value, Tensor):
@@ -47,8 +47,8 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
                 value = value.chunk(mesh.size(axis), p.dim)[mesh.get_local_rank(axis)]
         return value
 
-    made = op(*map(part, args), **{key: part(value) for key, value in kwargs.items()})
-    return tuple(DTensor.from_local(t, mesh, at, run_check=False) for t in made)
+    output = op(*map(part, args), **{key: part(value) for key, value in kwargs.items()})
+    return tuple(DTensor.from_local(t, mesh, at, run_check=False) for t in output)
 
 
 def varies_along(value: Tensor, dim: int) -> bool:
@@ -65,25 +65,25 @@ for _attention in (
 
 def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run a random operation on the full tensor and keep the local shard, so that the values match a single process."""
-    given, mesh = args[0], args[0].device_mesh
-    blank = torch.empty(given.shape, dtype=given.dtype, device=given.device)
-    drawn = op(given.full_tensor() if op in BY_VALUES else blank, *map(_whole, args[1:]), **kwargs)
+    x, mesh = args[0], args[0].device_mesh
+    blank = torch.empty(x.shape, dtype=x.dtype, device=x.device)
+    drawn = op(x.full_tensor() if op in BY_VALUES else blank, *map(_full, args[1:]), **kwargs)
     whole = _replicated(drawn, mesh)
-    if drawn.shape != given.shape:
+    if drawn.shape != x.shape:
         return whole
     if not op._schema.is_mutable:
-        return whole if any(at.is_partial() for at in given.placements) else whole.redistribute(mesh, given.placements)
-    if any(at.is_partial() for at in given.placements):
+        return whole if any(at.is_partial() for at in x.placements) else whole.redistribute(mesh, x.placements)
+    if any(at.is_partial() for at in x.placements):
         raise RuntimeError(f"{op} cannot write random numbers in place to a tensor that has not been all-reduced yet")
-    given.to_local().copy_(whole.redistribute(mesh, given.placements).to_local())
-    return given
+    x.to_local().copy_(whole.redistribute(mesh, x.placements).to_local())
+    return x
 
 
 def _replicated(tensor: Tensor, mesh: Any) -> DTensor:
     return DTensor.from_local(tensor, mesh, [Replicate()] * mesh.ndim, run_check=False)
 
 
-def _whole(value: Any) -> Any:
+def _full(value: Any) -> Any:
     return value.full_tensor() if isinstance(value, DTensor) else value
 
 
@@ -107,12 +107,12 @@ for _op in (
 
 def _fused_dropout(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run ``native_dropout``, which implements dropout on GPUs, with the mask that a single process would sample."""
-    given, p, train = args
-    mesh = given.device_mesh
-    _, mask = op(torch.empty_strided(given.shape, given.stride(), dtype=given.dtype, device=given.device), p, train)
-    placements = [Replicate() if at.is_partial() else at for at in given.placements]
+    x, p, train = args
+    mesh = x.device_mesh
+    _, mask = op(torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device), p, train)
+    placements = [Replicate() if at.is_partial() else at for at in x.placements]
     mask = _replicated(mask, mesh).redistribute(mesh, placements)
-    return given * mask * (1 / (1 - p) if train is not False and p < 1 else 1.0), mask
+    return x * mask * (1 / (1 - p) if train is not False and p < 1 else 1.0), mask
 
 
 HANDLERS[aten.native_dropout.default] = _fused_dropout
@@ -138,10 +138,10 @@ HANDLERS[aten._local_scalar_dense.default] = _read_scalar
 
 def _copy_from_gpu(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Gather a DTensor before it is copied to the CPU, where NCCL could not reach its shards."""
-    (given,) = args
-    if given.is_cuda and kwargs.get("device") == torch.device("cpu"):
-        given = given.redistribute(placements=[Replicate()] * given.device_mesh.ndim)
-    return _as_torch(op, (given,), kwargs)
+    (x,) = args
+    if x.is_cuda and kwargs.get("device") == torch.device("cpu"):
+        x = x.redistribute(placements=[Replicate()] * x.device_mesh.ndim)
+    return _as_torch(op, (x,), kwargs)
 
 
 def patch_for_gpus() -> None:
@@ -166,8 +166,8 @@ def _cumulative(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
     DTensor gives wrong results if a negative ``dim`` refers to a sharded dimension.
     """
-    given, dim, *rest = args
-    return _as_torch(op, (given, dim % max(1, given.dim()), *rest), kwargs)
+    x, dim, *rest = args
+    return _as_torch(op, (x, dim % max(1, x.dim()), *rest), kwargs)
 
 
 for _op in (aten.cumsum.default, aten.cumprod.default, aten.logcumsumexp.default):
@@ -196,8 +196,8 @@ for _op in (
 
 def _any(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run ``any`` and all-reduce the result immediately, because DTensor's partial sums of booleans can exceed 1."""
-    made = _as_torch(op, args, kwargs)
-    return made.redistribute(placements=[Replicate() if at.is_partial() else at for at in made.placements])
+    output = _as_torch(op, args, kwargs)
+    return output.redistribute(placements=[Replicate() if at.is_partial() else at for at in output.placements])
 
 
 for _op in (aten.any.default, aten.any.dim, aten.any.dims):
@@ -225,8 +225,8 @@ HANDLERS[aten.fill_.Scalar] = _filled
 def _on_full_tensors(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run the operation on full tensors on every worker."""
     mesh = next(t for t in args if isinstance(t, DTensor)).device_mesh
-    made = op(*tree_map(_whole, args), **tree_map(_whole, kwargs))
-    return tree_map_only(Tensor, lambda t: _replicated(t, mesh), made)
+    output = op(*tree_map(_full, args), **tree_map(_full, kwargs))
+    return tree_map_only(Tensor, lambda t: _replicated(t, mesh), output)
 
 
 # PyTorch assumes that an image is sharded along its last dimension, and exchanges halos.
@@ -240,8 +240,8 @@ def _gather(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     This is the case if the index and the input differ in size along a dimension other than ``dim``. If that dimension
     is sharded, PyTorch reads the first elements of each shard instead of those of the full tensor.
     """
-    given, dim, index, *_ = args
-    fewer = any(k != dim % given.dim() and index.shape[k] != given.shape[k] for k in range(given.dim()))
+    x, dim, index, *_ = args
+    fewer = any(k != dim % x.dim() and index.shape[k] != x.shape[k] for k in range(x.dim()))
     return (_on_full_tensors if fewer else _as_torch)(op, args, kwargs)
 
 
@@ -256,8 +256,8 @@ def _cat(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """
     tensors, *rest = args
     kept = [t for t in tensors if t.shape != (0,)] or tensors
-    made = _as_torch(op, (kept, *rest), kwargs)
-    return made if len(kept) == len(tensors) else made.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
+    output = _as_torch(op, (kept, *rest), kwargs)
+    return output if len(kept) == len(tensors) else output.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
 
 
 HANDLERS[aten.cat.default] = _cat
@@ -288,9 +288,9 @@ JOINED = "_weft_joined"
 
 def _mark_fused(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        made = handler(op, args, kwargs)
-        setattr(made, JOINED, True)
-        return made
+        output = handler(op, args, kwargs)
+        setattr(output, JOINED, True)
+        return output
 
     return backward
 

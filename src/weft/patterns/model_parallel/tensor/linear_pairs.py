@@ -18,13 +18,13 @@ FUSED = (1, 2, 3)  # number of projections that one Linear may fuse (2: up and g
 
 
 @dataclass
-class Call:
+class LayerCall:
     """A recorded call of a Linear or Embedding layer, with its input and output."""
 
     name: str
     module: nn.Module
-    given: Tensor
-    made: Tensor
+    input: Tensor
+    output: Tensor
     adapter: tuple[str, ...] = ()  # names of the down and up layers of its low-rank adapter, if any
 
 
@@ -50,14 +50,14 @@ class Pair:
         return f"{', '.join(self.columns)} and {self.row}"
 
 
-def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
+def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[LayerCall]:
     """Run a forward pass, and return the calls of Linear, Conv1D and Embedding layers in execution order."""
-    calls: list[Call] = []
+    calls: list[LayerCall] = []
     names = {module: name for name, module in model.named_modules()}
 
-    def note(module: nn.Module, args: tuple[Any, ...], made: Any) -> None:
-        if args and isinstance(args[0], Tensor) and isinstance(made, Tensor):
-            calls.append(Call(names[module], module, args[0], made))
+    def note(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
+        if args and isinstance(args[0], Tensor) and isinstance(output, Tensor):
+            calls.append(LayerCall(names[module], module, args[0], output))
 
     hooks = [m.register_forward_hook(note) for m in names if isinstance(m, nn.Linear | nn.Embedding) or is_conv1d(m)]
     try:
@@ -74,12 +74,12 @@ def is_conv1d(module: nn.Module) -> bool:
     return type(module).__name__ == "Conv1D" and has_own_weight(module)
 
 
-def with_adapters(calls: Sequence[Call]) -> list[Call]:
+def with_adapters(calls: Sequence[LayerCall]) -> list[LayerCall]:
     """Return ``calls`` without the calls of LoRA adapter layers.
 
     The names of each adapter's two layers are stored in the ``adapter`` field of the frozen base layer's call instead.
     """
-    found: list[Call] = []
+    found: list[LayerCall] = []
     for call in calls:
         found.append(call)
         if len(found) >= 3 and is_adapted(*found[-3:]):
@@ -87,7 +87,7 @@ def with_adapters(calls: Sequence[Call]) -> list[Call]:
     return found
 
 
-def is_adapted(base: Call, down: Call, up: Call) -> bool:
+def is_adapted(base: LayerCall, down: LayerCall, up: LayerCall) -> bool:
     """Return whether the three calls look like ``base(x) + up(down(x))`` within one module, as in peft."""
     holder = base.name.rpartition(".")[0] + "."
     return (
@@ -95,12 +95,12 @@ def is_adapted(base: Call, down: Call, up: Call) -> bool:
         and not any(p.requires_grad for p in base.module.parameters())
         and all(isinstance(call.module, nn.Linear) and call.name.startswith(holder) for call in (down, up))
         and all(has_own_weight(call.module) for call in (down, up))
-        and up.given is down.made
-        and (down.given.shape, up.made.shape) == (base.given.shape, base.made.shape)
+        and up.input is down.output
+        and (down.input.shape, up.output.shape) == (base.input.shape, base.output.shape)
     )
 
 
-def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pair, bool], bool]) -> list[Pair]:
+def find_pairs(calls: Sequence[LayerCall], blocks: Sequence[str], works: Callable[[Pair, bool], bool]) -> list[Pair]:
     """Find the Linear layers that can be split as column-parallel and row-parallel pairs.
 
     Layers that share an input are paired with the next Linear layer if their widths match. Pairs within a block take
@@ -110,9 +110,9 @@ def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pa
         works: A function that tests a candidate, given the pair and whether it lies within one block. The layers of a
             rejected candidate may still join another pair.
     """
-    groups, cuttable = by_input(calls), usable_linears(calls)
+    groups, shardable = by_input(calls), usable_linears(calls)
 
-    def block_of(group: Sequence[Call]) -> str:
+    def block_of(group: Sequence[LayerCall]) -> str:
         return next((block for block in blocks if group[0].name.startswith(f"{block}.")), "")
 
     found: dict[int, Pair] = {}  # by the index of the pair's first group
@@ -121,7 +121,7 @@ def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pa
         for k, (first, second) in enumerate(itertools.pairwise(groups)):
             if found.keys() & {k - 1, k, k + 1} or within != (block_of(first) == block_of(second) != ""):
                 continue
-            pair = pair_of(first, second, cuttable)
+            pair = pair_of(first, second, shardable)
             if pair is None or (not within and failed & {k, k + 1}):
                 continue
             if works(pair, within):
@@ -131,20 +131,20 @@ def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pa
     return [found[k] for k in sorted(found)]
 
 
-def by_input(calls: Sequence[Call]) -> list[list[Call]]:
+def by_input(calls: Sequence[LayerCall]) -> list[list[LayerCall]]:
     """Group consecutive Linear calls that receive the same input tensor."""
-    groups: list[list[Call]] = []
+    groups: list[list[LayerCall]] = []
     for call in calls:
         if not isinstance(call.module, nn.Linear):
             continue
-        if groups and groups[-1][0].given is call.given:
+        if groups and groups[-1][0].input is call.input:
             groups[-1].append(call)
         else:
             groups.append([call])
     return groups
 
 
-def usable_linears(calls: Sequence[Call]) -> set[str]:
+def usable_linears(calls: Sequence[LayerCall]) -> set[str]:
     """Return the names of the Linear layers that are called once and have their own, untied weight."""
     times = Counter(call.name for call in calls)
     users = Counter(id(weight_of(module)) for module in {call.module for call in calls})
@@ -158,11 +158,11 @@ def usable_linears(calls: Sequence[Call]) -> set[str]:
     }
 
 
-def pair_of(first: Sequence[Call], second: Sequence[Call], cuttable: Set[str]) -> Pair | None:
+def pair_of(first: Sequence[LayerCall], second: Sequence[LayerCall], shardable: Set[str]) -> Pair | None:
     names = [call.name for call in first]
-    if len(second) > 1 or second[0].name in names or not cuttable >= {*names, second[0].name}:
+    if len(second) > 1 or second[0].name in names or not shardable >= {*names, second[0].name}:
         return None
-    if not fits([call.made.shape[-1] for call in first], second[0].given.shape[-1]):
+    if not fits([call.output.shape[-1] for call in first], second[0].input.shape[-1]):
         return None
     # Split only the adapter layer that touches the sharded activations. The other one stays replicated.
     adapters = {call.adapter[1]: COLUMN for call in first if call.adapter}
@@ -174,20 +174,20 @@ def has_own_weight(module: nn.Module) -> bool:
     return isinstance(module._parameters.get("weight"), nn.Parameter)
 
 
-def fits(made: Sequence[int], taken: int) -> bool:
+def fits(output: Sequence[int], taken: int) -> bool:
     """Return whether the output widths of column-parallel layers match the input width of a row-parallel layer.
 
     With several layers, only the widest must match, because keys and values can be narrower than queries. A single
     layer may be two or three times as wide, because it may fuse several projections.
 
     Args:
-        made: The output width of each column-parallel layer.
+        output: The output width of each column-parallel layer.
         taken: The input width of the row-parallel layer.
     """
-    return taken == max(made) if len(made) > 1 else made[0] in [k * taken for k in FUSED]
+    return taken == max(output) if len(output) > 1 else output[0] in [k * taken for k in FUSED]
 
 
-def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[str, str]]:
+def find_ends(calls: Sequence[LayerCall], degree: int) -> tuple[dict[str, str], dict[str, str]]:
     """Decide which embeddings to split, and whether to split the head (the last Linear layer).
 
     Returns:
@@ -202,7 +202,7 @@ def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[
     for call, weight in zip(ends, weights, strict=True):
         style = EMBEDDING if isinstance(call.module, nn.Embedding) else HEAD
         sharing = [c for c, w in zip(ends, weights, strict=True) if w is weight]
-        if any(weight.numel() < 2 * each.made.numel() for each in sharing):
+        if any(weight.numel() < 2 * each.output.numel() for each in sharing):
             continue  # the traffic would outweigh the memory saved
         if not has_own_weight(call.module):
             left[call.name] = "its weight is computed from other parameters at each step"

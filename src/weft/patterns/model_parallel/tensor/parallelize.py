@@ -74,14 +74,14 @@ def replicate_parameters(
         names: The canonical names of the parameters to convert.
         first: A map from each parameter name to its canonical name. Tied parameters share one canonical name.
     """
-    made: dict[int, nn.Parameter] = {}
+    output: dict[int, nn.Parameter] = {}
     inside = set(part.modules())
     for prefix, module in model.named_modules():
         for name, p in list(module.named_parameters(recurse=False)) if module in inside else ():
             known = first[f"{prefix}.{name}" if prefix else name]
             if known in names and not isinstance(p, DTensor):
                 whole = DTensor.from_local(p.detach().contiguous(), mesh, [Replicate()], run_check=False)
-                module._parameters[name] = made.setdefault(id(p), nn.Parameter(whole, requires_grad=p.requires_grad))
+                module._parameters[name] = output.setdefault(id(p), nn.Parameter(whole, requires_grad=p.requires_grad))
 
 
 def columns_of(facts: TensorFacts) -> list[str]:

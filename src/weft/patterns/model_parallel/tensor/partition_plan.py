@@ -22,7 +22,7 @@ from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.linear_pairs import (
-    Call,
+    LayerCall,
     Pair,
     find_ends,
     find_pairs,
@@ -210,11 +210,11 @@ class PairTrials:
 
 
 def find_plan(
-    task: Task, model: nn.Module, batch: Any, calls: Sequence[Call], degree: int, running: Sequence[str]
+    task: Task, model: nn.Module, batch: Any, calls: Sequence[LayerCall], degree: int, running: Sequence[str]
 ) -> TensorFacts:
     trials = PairTrials(task, model, batch, degree, running)
     styles: dict[str, str] = {}
-    for pair in find_pairs(calls, [*find_blocks(task, model, apart=False)], trials.works):
+    for pair in find_pairs(calls, [*find_blocks(task, model, disjoint=False)], trials.works):
         styles |= pair.styles
     for pair, refusal, within_block in trials.refused:
         if within_block and not styles.keys() & pair.styles.keys():  # otherwise one of its layers is in another pair

@@ -45,7 +45,7 @@ def install_sequence_hooks(
             with_kwargs=True,
         )
     for name in ends:
-        modules[name].register_forward_hook(lambda module, args, made: tree_map(gather_to_plain, made))
+        modules[name].register_forward_hook(lambda module, args, output: tree_map(gather_to_plain, output))
 
 
 def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
@@ -77,16 +77,16 @@ class GatherInput:
     """
 
     def __init__(self) -> None:
-        self._given: Callable[[], Tensor | None] = lambda: None
-        self._whole: Callable[[], Tensor | None] = lambda: None
+        self._input: Callable[[], Tensor | None] = lambda: None
+        self._full: Callable[[], Tensor | None] = lambda: None
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...] | None:
-        given = args[0]
-        if not isinstance(given, DTensor) or not is_sharded(given):
+        x = args[0]
+        if not isinstance(x, DTensor) or not is_sharded(x):
             return None
-        if self._given() is not given or (whole := self._whole()) is None:
-            whole = replicate(given)
-            self._given, self._whole = weakref.ref(given), weakref.ref(whole)
+        if self._input() is not x or (whole := self._full()) is None:
+            whole = replicate(x)
+            self._input, self._full = weakref.ref(x), weakref.ref(whole)
         return whole, *args[1:]
 
 
@@ -111,26 +111,26 @@ class BetweenPairs(TorchDispatchMode):
         self, who: str, model: nn.Module, rows: Iterable[str], columns: Iterable[str], ends: Iterable[str]
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.who, self.on = who, False
+        self.who, self.enabled = who, False
         modules = dict(model.named_modules())
         for name in rows:
-            modules[name].register_forward_hook(lambda *_: self._turn(True))
+            modules[name].register_forward_hook(lambda *_: self._set_enabled(True))
         for name in columns:
-            modules[name].register_forward_pre_hook(lambda *_: self._turn(False), prepend=True)
+            modules[name].register_forward_pre_hook(lambda *_: self._set_enabled(False), prepend=True)
         for name in ends:
-            modules[name].register_forward_hook(lambda *_: self._turn(False))
+            modules[name].register_forward_hook(lambda *_: self._set_enabled(False))
 
-    def _turn(self, on: bool) -> None:
-        self.on = on
+    def _set_enabled(self, enabled: bool) -> None:
+        self.enabled = enabled
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if self.on and any(isinstance(t, DTensor) and is_sharded(t) for t in tree_flatten((args, kwargs))[0]):
+        if self.enabled and any(isinstance(t, DTensor) and is_sharded(t) for t in tree_flatten((args, kwargs))[0]):
             if not (torch.Tag.pointwise in func.tags or func in PER_POSITION or is_over_unsharded_dims(func, args)):
                 with self:  # in inference mode, composite operations arrive undecomposed
-                    made = func.decompose(*args, **kwargs)
-                if made is not NotImplemented:
-                    return made
+                    output = func.decompose(*args, **kwargs)
+                if output is not NotImplemented:
+                    return output
                 raise Incompatible(
                     f"sequence=true: {self.who}'s model calls {func} on activations that are sharded along the "
                     "sequence. Only per-position operations are supported there: elementwise sums and products, "
@@ -145,14 +145,14 @@ def is_sharded(tensor: DTensor) -> bool:
 
 def is_over_unsharded_dims(func: Any, args: tuple[Any, ...]) -> bool:
     """Return whether ``func`` is a norm, reduction or expansion over dimensions that are not sharded."""
-    given = args[0]
+    x = args[0]
     if func in NORMS:
-        dims = list(range(given.dim() - len(args[1]), given.dim()))
+        dims = list(range(x.dim() - len(args[1]), x.dim()))
     elif func in REDUCTIONS and len(args) > REDUCTIONS[func] and args[REDUCTIONS[func]]:
-        dims = [dim % given.dim() for dim in args[REDUCTIONS[func]]]
+        dims = [dim % x.dim() for dim in args[REDUCTIONS[func]]]
     elif func is aten.expand.default:
-        before = len(args[1]) - given.dim()
-        dims = [d for d in range(given.dim()) if args[1][before + d] not in (-1, given.shape[d])]
+        before = len(args[1]) - x.dim()
+        dims = [d for d in range(x.dim()) if args[1][before + d] not in (-1, x.shape[d])]
     else:
         return False
-    return not any(at.is_partial() or (at.is_shard() and at.dim in dims) for at in given.placements)
+    return not any(at.is_partial() or (at.is_shard() and at.dim in dims) for at in x.placements)

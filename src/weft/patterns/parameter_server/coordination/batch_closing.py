@@ -24,7 +24,7 @@ class ClosedBatch(NamedTuple):
     @property
     def factor(self) -> float:
         """The factor that scales the sum of the local gradients."""
-        return self.done[0].drawn / sum(done.weight for done in self.done)
+        return self.done[0].global_batch_size / sum(done.weight for done in self.done)
 
 
 class BatchClosing:
@@ -44,7 +44,7 @@ class BatchClosing:
         self.is_aggregating = False  # an update is being aggregated and has not been applied
         self._done: dict[Share, m.Done] = {}
         self._complete: dict[int, list[int]] = {}  # the local batches of each completed global batch
-        self._squares: dict[int, float] = {}  # the squared norm of the pending update, by shard
+        self._squared_norms: dict[int, float] = {}  # the squared norm of the pending update, by shard
 
     def add(self, share: Share, done: m.Done) -> None:
         """Record that all servers have the gradient of a local batch. Duplicate reports are ignored."""
@@ -76,18 +76,18 @@ class BatchClosing:
         self.is_aggregating = self.wait
         return ClosedBatch(self.version, batch, shares, done)
 
-    def joined(self, server: int, joined: m.Joined) -> float | None:
+    def confirm(self, server: int, confirmation: m.UpdateReplicated) -> float | None:
         """Record a server's confirmation that all replicas of one shard have received the pending update.
 
         Once every shard is confirmed, return the global gradient norm. Until then, return None.
         """
-        if not self.is_aggregating or joined.version != self.version:
+        if not self.is_aggregating or confirmation.version != self.version:
             expected = f"update {self.version} is pending" if self.is_aggregating else "no update is pending"
-            raise CommError(f"Server {server} confirmed update {joined.version}, but {expected}.", (server,))
-        self._squares[joined.shard] = joined.square
-        if len(self._squares) < self.shards:
+            raise CommError(f"Server {server} confirmed update {confirmation.version}, but {expected}.", (server,))
+        self._squared_norms[confirmation.shard] = confirmation.squared_norm
+        if len(self._squared_norms) < self.shards:
             return None
-        norm = math.sqrt(math.fsum(self._squares.values()))
-        self._squares.clear()
+        norm = math.sqrt(math.fsum(self._squared_norms.values()))
+        self._squared_norms.clear()
         self.is_aggregating = False
         return norm

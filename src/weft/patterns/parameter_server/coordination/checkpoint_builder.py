@@ -20,11 +20,11 @@ from weft.patterns.training.rng_state import host_rng_state, seed_everything
 class CheckpointBuilder:
     """A builder that merges the shard states and tracks the data position for checkpoints."""
 
-    def __init__(self, ctx: Context, built: FullModel, flats: Sequence[ShardLayout]) -> None:
-        self.built, self.flats = built, flats
+    def __init__(self, ctx: Context, full_model: FullModel, layouts: Sequence[ShardLayout]) -> None:
+        self.full_model, self.layouts = full_model, layouts
         self.workers, self.seed = ctx.world, ctx.config.seed
-        self.feed = make_feed(built.train, dataclasses.replace(ctx, rank=0))
-        self.position = built.version  # the index of the feed's next batch
+        self.feed = make_feed(full_model.train, dataclasses.replace(ctx, rank=0))
+        self.position = full_model.version  # the index of the feed's next batch
         if ctx.resume is not None:
             self.feed.load_state_dict(ctx.resume.meta["sampler"])
             self.feed.load_stream_state(ctx.resume.parts[COMMON_PART].get("stream"))
@@ -40,7 +40,7 @@ class CheckpointBuilder:
 
     def parts(self, states: Sequence[dict[str, Any]], version: int) -> dict[str, Any]:
         """Return the checkpoint after ``version`` updates. ``states`` holds the state of each shard, in order."""
-        whole = merge_shard_states(self.built, states, self.flats)
+        whole = merge_shard_states(self.full_model, states, self.layouts)
         own = {
             "host_random": self._random_states(version),
             "chain": [],

@@ -31,12 +31,12 @@ class Coordinator:
 
     Args:
         server: The server that this coordinator runs on.
-        turn: A callback that runs one iteration of the server's event loop.
+        poll: A callback that runs one iteration of the server's event loop.
         may_lead: A callback that returns False while an election is undecided.
     """
 
-    def __init__(self, server: Server, turn: Callable[[], None], may_lead: Callable[[], bool]) -> None:
-        self.server, self.turn, self.may_lead = server, turn, may_lead
+    def __init__(self, server: Server, poll: Callable[[], None], may_lead: Callable[[], bool]) -> None:
+        self.server, self.poll, self.may_lead = server, poll, may_lead
         self.ctx = ctx = server.ctx
         self.rank, self.pattern, self.voter = server.rank, server.pattern, server.voter
         self.endpoint, self.outbox = server.endpoint, server.outbox
@@ -48,10 +48,10 @@ class Coordinator:
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.stopping = False
         self.announced = server.version  # the last update that was reported
-        self.description = describe(server.built.model)
-        self.untrained = [bytes_of(t) for t in untrained(server.built.model, ctx.facts)]
-        self.checkpoint = CheckpointBuilder(ctx, server.built, server.flats)
-        self.handlers: Handlers = {m.Ask: self.on_ask, m.Joined: self.on_joined, m.State: self.on_state}
+        self.description = describe(server.full_model.model)
+        self.untrained = [bytes_of(t) for t in untrained(server.full_model.model, ctx.facts)]
+        self.checkpoint = CheckpointBuilder(ctx, server.full_model, server.layouts)
+        self.handlers: Handlers = {m.Ask: self.on_ask, m.UpdateReplicated: self.on_replicated, m.State: self.on_state}
         self.reset_queue()
 
     def reset_queue(self) -> None:
@@ -63,7 +63,7 @@ class Coordinator:
         self.presence.idle = []
         self.snapshot_at = 0  # the version at which training pauses for an adaptive save
         self.closing = BatchClosing(
-            self.server.version, len(self.server.flats), pattern.bound is not None, pattern.waits
+            self.server.version, len(self.server.layouts), pattern.bound is not None, pattern.waits
         )
 
     @property
@@ -83,28 +83,28 @@ class Coordinator:
         if self.is_due(self.server.version):
             self.queue.limit = self.server.version
             yield from self.at_pause(self.server.version, self.applied.pop()[1] if self.applied else StepReport())
-        self.go_on()
-        while self.server.version < total and self.leads and self.server.epoch == epoch and not self.server.left:
-            self.turn()
+        self.resume_training()
+        while self.server.version < total and self.leads and self.server.epoch == epoch and not self.server.has_ended:
+            self.poll()
             while self.applied and self.leads and self.server.epoch == epoch:
                 version, report = self.applied.popleft()
                 self.checkpoint.follow(version)
                 if version == self.queue.limit:
                     yield from self.at_pause(version, report)
                     if not self.stopping and self.leads and self.server.epoch == epoch:
-                        self.go_on()
+                        self.resume_training()
                 else:
                     self.announced = version
                     yield self.safe_point(version, report)
             if self.leads and not self.stopping and self.ctx.stop_requested():
                 self.stopping = True
-                self.go_on()
+                self.resume_training()
             elif self.leads and not self.stopping and self.snapshot_at <= self.announced and self.ctx.snapshot_due():
                 self.snapshot_at = self.queue.limit = min(
                     self.queue.limit, max(self.queue.begun, self.queue.closed + 1)
                 )
 
-    def go_on(self) -> None:
+    def resume_training(self) -> None:
         """Let training continue until the next evaluation or checkpoint, or until the step where the run stops."""
         if self.server.version < self.ctx.total_steps:
             if self.stopping:
@@ -135,7 +135,7 @@ class Coordinator:
         """Return True if an evaluation or checkpoint is due at ``version`` and may not have finished yet."""
         if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version) or 0 < self.ctx.pause_at == version:
             return True
-        return version > max(self.server.built.version, self.announced) and self.next_pause(version - 1) == version
+        return version > max(self.server.full_model.version, self.announced) and self.next_pause(version - 1) == version
 
     def next_pause(self, version: int) -> int:
         """Return the next version at which the run is saved or evaluated."""
@@ -151,7 +151,7 @@ class Coordinator:
 
     def finish(self) -> None:
         for worker in self.presence.idle:
-            self.outbox.send(worker, m.Finish())
+            self.outbox.send(worker, m.FinishOrder())
         for other in self.server.servers:
             if other != self.rank:
                 self.outbox.send(other, m.Leave())
@@ -165,7 +165,7 @@ class Coordinator:
         elif peer < self.ctx.world:
             raise Incompatible(why)
         else:
-            self.outbox.send(peer, m.Refused(why))  # a worker that joins later must not end the run
+            self.outbox.send(peer, m.Rejection(why))  # a worker that joins later must not end the run
 
     def count_workers(self) -> None:
         """Check whether there are enough workers, and report their number if the run is elastic."""
@@ -177,8 +177,8 @@ class Coordinator:
         if self.presence.ask(peer, time.monotonic()):
             self.count_workers()
         if ask.done is not None:
-            if not ask.done.has and 0 in self.server.shards:
-                self.server.shards[0].reading.pop(peer, None)
+            if not ask.done.has_parameters and 0 in self.server.shards:
+                self.server.shards[0].read_versions.pop(peer, None)
             self.on_done(ask.done)
         if ask.part is not None:
             self.evaluation.add(ask.number, ask.part, payload)
@@ -186,7 +186,7 @@ class Coordinator:
 
     def refusal(self, message: m.Any, sender: int) -> str:
         """Return the reason to reject a message of the current epoch, or "" if it is valid."""
-        if isinstance(message, m.Ask | m.Joined) and self.voter.view.lead != self.rank:
+        if isinstance(message, m.Ask | m.UpdateReplicated) and self.voter.view.lead != self.rank:
             return f"process {sender} sent a request for the coordinator to another server"
         return self.server.validator.problem_of_done(message, sender, self.closing.version)
 
@@ -196,46 +196,46 @@ class Coordinator:
             return
         silent = self.endpoint.silent  # do not wait for unresponsive workers
         keep_own = self.presence.idle and not self.presence.is_open  # each worker computes its own local batch
-        there = self.presence.awaited.intersection(self.endpoint.peers) - silent if keep_own else set()
+        reachable = self.presence.awaited.intersection(self.endpoint.peers) - silent if keep_own else set()
         for worker in [worker for worker in self.presence.idle if worker not in silent]:
-            order = self.work_for(worker, there)
+            order = self.work_for(worker, reachable)
             if order is not None:
                 self.presence.idle.remove(worker)
-                if isinstance(order, m.Train):
+                if isinstance(order, m.TrainOrder):
                     self.presence.patience.begins(worker, time.monotonic())
-                self.give(worker, order)
+                self.send_order(worker, order)
 
-    def give(self, worker: int, order: m.Train | m.Evaluate) -> None:
+    def send_order(self, worker: int, order: m.TrainOrder | m.EvaluateOrder) -> None:
         """Send a training or evaluation order to a worker.
 
         If this server serves shard 0 and has the required version, a training order includes the shard's parameters,
         which saves the worker a round trip.
         """
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
-        if first is None or isinstance(order, m.Evaluate) or order.version > first.holding.version:
+        if first is None or isinstance(order, m.EvaluateOrder) or order.version > first.holding.version:
             self.outbox.send(worker, order)
             return
-        given = msgspec.structs.replace(order, given=first.holding.version)
-        self.server.reads.send_values(worker, first, given, first.reading.get(worker, -1))
+        included_version = msgspec.structs.replace(order, included_version=first.holding.version)
+        self.server.reads.send_values(worker, first, included_version, first.read_versions.get(worker, -1))
 
-    def work_for(self, worker: int, there: Collection[int]) -> m.Train | m.Evaluate | None:
+    def work_for(self, worker: int, reachable: Collection[int]) -> m.TrainOrder | m.EvaluateOrder | None:
         server, evaluation = self.server, self.evaluation
         if (part := evaluation.take(worker)) is not None:
-            return m.Evaluate(server.epoch, evaluation.number, part, evaluation.parts, server.version)
-        share = self.queue.take(worker, not self.presence.patience.left(worker, time.monotonic()), there)
+            return m.EvaluateOrder(server.epoch, evaluation.number, part, evaluation.parts, server.version)
+        share = self.queue.take(worker, not self.presence.patience.left(worker, time.monotonic()), reachable)
         # A closed batch may not be applied yet. In that case the worker's read waits for it.
         version = self.closing.version if self.queue.bound is None else self.queue.lowest
-        return None if share is None else m.Train(server.epoch, share.batch, share.share, version)
+        return None if share is None else m.TrainOrder(server.epoch, share.batch, share.share, version)
 
     def on_done(self, done: m.Done) -> None:
         share = Share(done.batch, done.share)
-        if not self.server.is_closed(done.batch) and self.has_all_of(share):
+        if not self.server.is_closed(done.batch) and self.has_gradient(share):
             self.closing.add(share, done)
             if shares := self.queue.done(share, done.weight):
                 self.closing.complete(done.batch, shares)
                 self.close_next()
 
-    def has_all_of(self, share: Share) -> bool:
+    def has_gradient(self, share: Share) -> bool:
         """Return True if this server has received the gradient of a local batch for every shard that it serves."""
         return all(share in self.server.shards[number].held for number in self.voter.view.served_by(self.rank))
 
@@ -244,24 +244,24 @@ class Coordinator:
         while self.leads and (closed := self.closing.next()) is not None:
             report = self.server.report
             report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
-            report.examples = closed.done[0].drawn
+            report.examples = closed.done[0].global_batch_size
             report.staleness = [closed.version - 1 - done.version for done in closed.done]
             waits = self.pattern.waits
             close = m.Close(self.server.epoch, closed.version, closed.batch, closed.shares, closed.factor, waits)
             self.send_to_followers(close)
             self.server.on_close(self.rank, close, ())
             if not waits:
-                self.note_update()
+                self.record_update()
 
-    def on_joined(self, peer: int, joined: m.Joined, _: Any) -> None:
-        if (norm := self.closing.joined(peer, joined)) is not None:
-            apply = m.Apply(self.server.epoch, joined.version, norm)
+    def on_replicated(self, peer: int, confirmation: m.UpdateReplicated, _: Any) -> None:
+        if (norm := self.closing.confirm(peer, confirmation)) is not None:
+            apply = m.Apply(self.server.epoch, confirmation.version, norm)
             self.send_to_followers(apply)
             self.server.on_apply(self.rank, apply, ())
-            self.note_update()
+            self.record_update()
             self.close_next()
 
-    def note_update(self) -> None:
+    def record_update(self) -> None:
         if self.leads:
             self.applied.append((self.server.version, self.server.report))
             self.server.report = StepReport()
@@ -300,7 +300,7 @@ class Coordinator:
 
     def serve_as_coordinator(self) -> None:
         epoch = self.server.epoch
-        self.turn()
+        self.poll()
         if not self.leads or self.server.epoch != epoch:
             raise LeadershipLost(
                 f"Server {self.rank} is no longer the coordinator, or the set of active servers has changed."
@@ -316,6 +316,6 @@ class Coordinator:
         for shard, chain in enumerate(self.voter.view.chains):
             if shard not in self.states:
                 self.outbox.send(chain[0], m.Collect(server.epoch, shard, server.version))
-        while len(self.states) < len(server.flats):
+        while len(self.states) < len(server.layouts):
             self.serve_as_coordinator()
         return self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)

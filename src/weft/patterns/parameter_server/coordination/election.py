@@ -33,8 +33,8 @@ class Election:
     """The state of a running election: the proposed epoch and the votes received so far."""
 
     epoch: int
-    begun: float
-    asked: float
+    started_at: float
+    requested_at: float
     grants: dict[int, tuple[View, ServerStatus | None]] = field(default_factory=dict)
     denied: set[int] = field(default_factory=set)
     is_split: bool = False  # a voter has promised this epoch, or a later one, to another candidate
@@ -60,13 +60,13 @@ class ElectionManager:
         self.members, self.needed = members, majority(members)
         self.election: Election | None = None
         self.awaited: set[int] = set()  # servers that are not yet ready for the view that we proposed
-        self.took_part: set[int] = set(server.servers)  # servers in the newest view, even without a shard
-        self.missed: set[int] = set()  # servers that others have reported as unreachable
+        self.participants: set[int] = set(server.servers)  # servers in the newest view, even without a shard
+        self.reported_unreachable: set[int] = set()  # servers that others have reported as unreachable
         self.busy: set[int] = set()  # servers that had not responded when we restarted
         self.gone_since: dict[int, float] = {}
-        self.not_before = self.not_back_before = 0.0  # the earliest times for a proposal
-        self.not_told_before = 0.0  # the earliest time to report an unreachable server to the coordinator
-        self.unsettled_since = self.tended = time.monotonic()
+        self.next_proposal_at = self.next_readmission_at = 0.0  # the earliest times for a proposal
+        self.next_report_at = 0.0  # the earliest time to report an unreachable server to the coordinator
+        self.unsettled_since = self.checked_at = time.monotonic()
         self.newest = 0  # the highest view epoch seen so far
         self.reasons: dict[int, str] = {}
         self.handlers: Handlers = {
@@ -74,9 +74,9 @@ class ElectionManager:
             m.Grant: self.on_grant,
             m.Deny: self.on_deny,
             m.Install: self.on_install,
-            m.Ready: self.on_ready,
+            m.ViewInstalled: self.on_ready,
             m.Busy: self.on_busy,
-            m.Misses: self.on_misses,
+            m.Unreachable: self.on_unreachable,
         }
 
     # -- failure detection
@@ -85,7 +85,7 @@ class ElectionManager:
         return member == self.server.rank or (member in self.endpoint.peers and member not in self.endpoint.silent)
 
     @property
-    def within_reach(self) -> set[int]:
+    def possibly_alive(self) -> set[int]:
         """The processes that are connected, plus the servers that have not answered since this one restarted."""
         return self.busy | set(self.endpoint.peers)
 
@@ -105,47 +105,47 @@ class ElectionManager:
         The delay gives the current coordinator time to contact this server first.
         """
         self.voter.replaced.add(self.server.rank)
-        self.not_before = time.monotonic() + 2 * STAGGER_S
+        self.next_proposal_at = time.monotonic() + 2 * STAGGER_S
 
     def on_connect(self, peer: int) -> None:
         """Handle a new connection. A server that reconnects is assumed to have restarted and lost its shards."""
         self.busy.discard(peer)
         if peer in self.server.servers and not self.candidate.is_blank:  # if we just restarted, the peer may not be new
             self.voter.replaced.add(peer)
-            self.took_part.discard(peer)
-            self.not_back_before = 0.0
+            self.participants.discard(peer)
+            self.next_readmission_at = 0.0
         if self.election is not None:
             self.election.grants.pop(peer, None)
-            self.ask([peer])
+            self.request_votes([peer])
 
     def on_busy(self, peer: int, busy: m.Busy, _: Any) -> None:
         if peer == self.voter.view.lead:
             self.endpoint.patience[peer] = self.endpoint.deadline_s if busy.busy else self.server.pattern.detect_s
 
-    def tend(self) -> None:
+    def tick(self) -> None:
         """Update the failure detection and advance any election. Call this periodically and after every event."""
         now = time.monotonic()
         # time during which this server was stalled does not count toward the timeout
-        if (away := now - self.tended) > STALL_S:
+        if (away := now - self.checked_at) > STALL_S:
             self.unsettled_since += away
-        self.tended = now
+        self.checked_at = now
         for server in self.server.servers:
             if self.is_reachable(server) and server not in self.voter.replaced:
                 self.gone_since.pop(server, None)
             else:
                 self.gone_since.setdefault(server, now)
         others = set(self.server.servers) - {self.server.rank}
-        if self.candidate.is_blank and now >= self.not_before and not others & self.within_reach:
+        if self.candidate.is_blank and now >= self.next_proposal_at and not others & self.possibly_alive:
             raise PeerLost(
                 "No replica of the parameters is left, because all servers that held one are unreachable.",
                 tuple(sorted(others)),
             )
         self.check_timeout(now)
         if self.election is not None:
-            self.go_on(self.election, now)
-        elif now >= self.not_before and self.must_propose(now):
+            self.advance_election(self.election, now)
+        elif now >= self.next_proposal_at and self.must_propose(now):
             self.propose(now)
-        elif now >= self.not_told_before:
+        elif now >= self.next_report_at:
             self.report_unreachable(now)
 
     def check_timeout(self, now: float) -> None:
@@ -175,9 +175,9 @@ class ElectionManager:
     def must_propose(self, now: float) -> bool:
         view, rank = self.voter.view, self.server.rank
         if view.lead == rank and not self.is_behind:
-            back = [s for s in self.server.servers if s not in self.took_part and self.is_reachable(s)]
-            gone = (self.gone_since.keys() | self.missed) & (view.servers | self.awaited)
-            return bool(gone) or not self.voter.is_free or bool(back and now >= self.not_back_before)
+            back = [s for s in self.server.servers if s not in self.participants and self.is_reachable(s)]
+            gone = (self.gone_since.keys() | self.reported_unreachable) & (view.servers | self.awaited)
+            return bool(gone) or not self.voter.is_free or bool(back and now >= self.next_readmission_at)
         if view.lead == rank or view.lead not in self.gone_since:
             return False
         servers = list(self.server.servers)
@@ -196,12 +196,12 @@ class ElectionManager:
         return (near & self.gone_since.keys()) - {view.lead} if view.lead != self.server.rank else set()
 
     def report_unreachable(self, now: float) -> None:
-        self.not_told_before = now + RETRY_S
+        self.next_report_at = now + RETRY_S
         for member in self.unreachable_replicas:
-            self.server.outbox.send(self.voter.view.lead, m.Misses(self.voter.view.epoch, member))
+            self.server.outbox.send(self.voter.view.lead, m.Unreachable(self.voter.view.epoch, member))
 
-    def on_misses(self, peer: int, misses: m.Misses, _: Any) -> None:
-        self.missed.add(misses.member)
+    def on_unreachable(self, peer: int, report: m.Unreachable, _: Any) -> None:
+        self.reported_unreachable.add(report.member)
 
     # -- elections
 
@@ -210,34 +210,36 @@ class ElectionManager:
         self.voter.promised = epoch
         self.awaited.clear()
         self.election = Election(epoch, now, now)
-        self.election.grants[self.server.rank] = (self.voter.view, self.server.told())
-        self.ask(range(self.members))
+        self.election.grants[self.server.rank] = (self.voter.view, self.server.status())
+        self.request_votes(range(self.members))
 
-    def ask(self, members: Iterable[int]) -> None:
+    def request_votes(self, members: Iterable[int]) -> None:
         assert self.election is not None
         for member in members:
             if member not in self.election.grants:
                 self.server.outbox.send(member, m.Propose(self.election.epoch, self.voter.view))
 
-    def go_on(self, election: Election, now: float) -> None:
+    def advance_election(self, election: Election, now: float) -> None:
         rest = {s for s in self.server.servers if self.is_reachable(s)} - election.grants.keys() - election.denied
-        if len(election.grants) >= self.needed and (not rest - self.missed or now - election.begun > WAIT_FOR_ALL_S):
+        if len(election.grants) >= self.needed and (
+            not rest - self.reported_unreachable or now - election.started_at > WAIT_FOR_ALL_S
+        ):
             self.conclude(election, now)
         elif self.is_behind or election.is_split:
             self.back_off(now)
-        elif now - election.asked > RETRY_S:
-            election.asked = now
-            self.ask(set(election.denied))
+        elif now - election.requested_at > RETRY_S:
+            election.requested_at = now
+            self.request_votes(set(election.denied))
 
     def back_off(self, now: float) -> None:
         """Abandon the election after a conflict, and schedule a retry. Servers with lower ranks retry sooner."""
         self.election = None
-        self.not_before = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
+        self.next_proposal_at = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
 
     def on_propose(self, peer: int, propose: m.Propose, _: Any) -> None:
         self.newest = max(self.newest, propose.view.epoch)
         if self.voter.grants(propose.epoch, peer, propose.view, self.is_reachable):
-            self.server.outbox.send(peer, m.Grant(propose.epoch, self.voter.view, self.server.told()))
+            self.server.outbox.send(peer, m.Grant(propose.epoch, self.voter.view, self.server.status()))
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
             if self.voter.view.lead == self.server.rank:  # others may have granted it, so we must propose a later epoch
@@ -245,45 +247,48 @@ class ElectionManager:
 
     def on_grant(self, peer: int, grant: m.Grant, _: Any) -> None:
         if self.election is not None and grant.epoch == self.election.epoch:
-            self.election.grants[peer] = (grant.view, grant.told)
+            self.election.grants[peer] = (grant.view, grant.status)
             self.election.denied.discard(peer)
 
     def on_deny(self, peer: int, deny: m.Deny, _: Any) -> None:
-        self.newest = max(self.newest, deny.of)
+        self.newest = max(self.newest, deny.view_epoch)
         if self.election is not None:
             self.election.denied.add(peer)
             self.election.is_split |= deny.promised >= self.election.epoch
         if deny.promised > self.voter.promised:
             if self.election is None and self.voter.view.lead == self.server.rank and not self.is_behind:
-                self.missed.add(peer)  # it is waiting for a view that was never formed, so propose a new one
+                # It is waiting for a view that was never formed, so propose a new one.
+                self.reported_unreachable.add(peer)
             self.voter.promised = deny.promised
 
     def conclude(self, election: Election, now: float) -> None:
-        told = {member: told for member, (_, told) in election.grants.items() if told is not None}
-        base = max((election.grants[member][0] for member in told), key=lambda view: view.epoch)
+        statuses = {member: status for member, (_, status) in election.grants.items() if status is not None}
+        base = max((election.grants[member][0] for member in statuses), key=lambda view: view.epoch)
         try:
-            made = decide(election.epoch, self.server.rank, base, told, self.server.pattern.replicas)
+            outcome = decide(election.epoch, self.server.rank, base, statuses, self.server.pattern.replicas)
         except PeerLost as error:  # a server that holds the missing shard may still respond
-            if not (set(error.ranks) - told.keys()) & self.within_reach:
+            if not (set(error.ranks) - statuses.keys()) & self.possibly_alive:
                 raise
             if election.is_split:  # it may have promised another candidate, and then only grants a later epoch
                 self.back_off(now)
-            elif now - election.asked > RETRY_S:
-                election.asked = now
-                self.ask(set(error.ranks))
+            elif now - election.requested_at > RETRY_S:
+                election.requested_at = now
+                self.request_votes(set(error.ranks))
             return
         self.election = None
-        scores = max((each.scores for each in told.values()), key=lambda each: each.step)
-        install = m.Install(made.view, made.version, made.norm, made.fresh, made.lowest, made.closed, scores)
-        self.awaited = set(told)
-        self.took_part = set(told)
-        self.missed.clear()
+        scores = max((each.scores for each in statuses.values()), key=lambda each: each.step)
+        install = m.Install(
+            outcome.view, outcome.version, outcome.norm, outcome.fresh, outcome.lowest, outcome.closed, scores
+        )
+        self.awaited = set(statuses)
+        self.participants = set(statuses)
+        self.reported_unreachable.clear()
         # Avoid proposing over and over for a server that does not respond.
-        self.not_back_before = time.monotonic() + self.server.pattern.detect_s
-        lost = sorted(base.servers - told.keys())
-        chains = [list(chain) for chain in made.view.chains]
+        self.next_readmission_at = time.monotonic() + self.server.pattern.detect_s
+        lost = sorted(base.servers - statuses.keys())
+        chains = [list(chain) for chain in outcome.view.chains]
         self.server.ctx.emit("view", epoch=election.epoch, lead=self.server.rank, chains=chains, gone=lost)
-        for server in told:
+        for server in statuses:
             self.server.outbox.send(server, install)
 
     # -- installing a view
@@ -295,7 +300,7 @@ class ElectionManager:
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
 
-    def on_ready(self, peer: int, ready: m.Ready, _: Any) -> None:
+    def on_ready(self, peer: int, ready: m.ViewInstalled, _: Any) -> None:
         if ready.epoch == self.voter.view.epoch and peer in self.awaited:
             self.awaited.discard(peer)
             if not self.awaited:

@@ -15,17 +15,17 @@ from weft.patterns.parameter_server.serving.server import Handlers, Server
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import ShardCopy
 
-EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready, m.Join, m.Leave)
+EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.ViewInstalled, m.Join, m.Leave)
 
 
 class Replication:
     """The component of a server that carries out failovers. It is only used when ``replicas`` is above 1.
 
-    ``take`` is a callback that handles a message as if the message had just arrived.
+    ``dispatch`` is a callback that handles a message as if the message had just arrived.
     """
 
-    def __init__(self, server: Server, coordinator: Coordinator, take: Callable[..., None]) -> None:
-        self.server, self.coordinator, self.take = server, coordinator, take
+    def __init__(self, server: Server, coordinator: Coordinator, dispatch: Callable[..., None]) -> None:
+        self.server, self.coordinator, self.dispatch = server, coordinator, dispatch
         self.ctx = ctx = server.ctx
         self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
         self.voter.restore_from(ctx.elastic.remembered or b"")
@@ -36,8 +36,8 @@ class Replication:
         self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # shard states that arrived before their view
         self.is_active = not self.is_blank  # all servers are ready for the view, and a majority has adopted it
         self.adopted: set[int] = set()  # processes known to have the view; empty until all servers are ready
-        self.succession = ElectionManager(server, self, ctx.world + len(server.flats))
-        self.handlers: Handlers = {m.Ask: self.on_ask, m.State: self.on_state, **self.succession.handlers}
+        self.elections = ElectionManager(server, self, ctx.world + len(server.layouts))
+        self.handlers: Handlers = {m.Ask: self.on_ask, m.State: self.on_state, **self.elections.handlers}
         self.set_heartbeat_timeouts()
 
     def set_heartbeat_timeouts(self) -> None:
@@ -48,14 +48,14 @@ class Replication:
     @property
     def is_in_force(self) -> bool:
         """Whether this server's view is the newest one and a majority has adopted it."""
-        return self.is_active and self.voter.is_free and not self.succession.is_behind
+        return self.is_active and self.voter.is_free and not self.elections.is_behind
 
     def rejoin(self) -> None:
         """Reconnect to the other processes after this server has been restarted to replace a failed one."""
-        self.succession.rejoin()
+        self.elections.rejoin()
         self.coordinator.presence.workers -= self.endpoint.reach(range(self.ctx.world))  # busy workers respond later
-        there = set(self.server.servers) - self.endpoint.reach(self.server.servers)
-        self.succession.busy = self.endpoint.reach(there, self.server.pattern.detect_s)
+        reachable = set(self.server.servers) - self.endpoint.reach(self.server.servers)
+        self.elections.busy = self.endpoint.reach(reachable, self.server.pattern.detect_s)
         self.ctx.emit("back")
 
     # -- messages
@@ -111,7 +111,7 @@ class Replication:
         self.set_heartbeat_timeouts()
         was = server.version
         coordinator.applied.clear()
-        server.take_scores(install.scores)  # the scores may belong to a shard's current version
+        server.apply_scores(install.scores)  # the scores may belong to a shard's current version
         for number, shard in list(server.shards.items()):
             if self.rank in view.chains[number] and (number, self.rank) not in fresh:
                 self.bring(shard, install)
@@ -120,7 +120,7 @@ class Replication:
                 del server.shards[number]
         server.version, server.norm, server.pending = install.version, install.norm, None
         server.open_from, server.closed = install.lowest, set(install.closed)
-        server.take_scores(install.scores)  # or they may belong to the version that it has now reached
+        server.apply_scores(install.scores)  # or they may belong to the version that it has now reached
         if server.version > was and view.lead == self.rank:
             coordinator.applied.append((server.version, server.report))
         server.report = StepReport()
@@ -131,12 +131,12 @@ class Replication:
         early, self.early = self.early, []
         for peer, state, payload in early:
             if state.epoch >= view.epoch:
-                self.take(peer, state, payload)
+                self.dispatch(peer, state, payload)
         self.send_ready()
 
     def bring(self, shard: ServedShard, install: m.Install) -> None:
         """Bring a shard to the new view's version, applying its pending update if necessary."""
-        if shard.joined is not None and shard.joined.version == install.version:
+        if shard.pending is not None and shard.pending.version == install.version:
             shard.holding.step(self.server.scale(install.norm))
         shard.drop()
         # Use new memory, because the old gradient may still be in flight to an excluded server.
@@ -152,7 +152,7 @@ class Replication:
             self.coordinator.on_state(peer, state, payload)
             return
         server = self.server
-        shard = ServedShard(state.shard, ShardCopy(server.built, server.flats[state.shard], server.pattern))
+        shard = ServedShard(state.shard, ShardCopy(server.full_model, server.layouts[state.shard], server.pattern))
         shard.holding.load_state(decode_state(peer, state, payload), state.version)
         server.shards[state.shard] = shard
         self.expected.remove(state.shard)
@@ -160,7 +160,7 @@ class Replication:
 
     def send_ready(self) -> None:
         if not self.expected:
-            self.outbox.send(self.voter.view.lead, m.Ready(self.server.epoch))
+            self.outbox.send(self.voter.view.lead, m.ViewInstalled(self.server.epoch))
 
     def announce(self) -> None:
         """Send the new view to the workers, once all servers are ready for it.
@@ -168,15 +168,15 @@ class Replication:
         A worker confirms the view by asking for work. No work is assigned until a majority of all processes has the
         view.
         """
-        self.adopted = set(self.succession.took_part)  # the servers of the view
+        self.adopted = set(self.elections.participants)  # the servers of the view
         for worker in self.endpoint.peers:
             if worker not in self.server.servers:
                 self.outbox.send(worker, m.Moved(self.voter.view))
         self.activate_if_known()
 
     def activate_if_known(self) -> None:
-        voters = sum(member < self.succession.members for member in self.adopted)
-        if voters >= self.succession.needed and not self.is_active:
+        voters = sum(member < self.elections.members for member in self.adopted)
+        if voters >= self.elections.needed and not self.is_active:
             idle, self.is_active = self.coordinator.presence.idle, True
             self.coordinator.reset_queue()
             self.coordinator.presence.idle = idle
@@ -185,7 +185,7 @@ class Replication:
 
     # -- failures
 
-    def has_missed_the_end(self, lost: Lost) -> bool:
+    def has_missed_end(self, lost: Lost) -> bool:
         """Return True if the last worker has exited normally, meaning that the run ended without this server."""
         return (
             lost.left
@@ -195,7 +195,7 @@ class Replication:
         )
 
     def on_lost_server(self, lost: Lost) -> None:
-        self.succession.reasons[lost.peer] = reason = lost.reason if lost.error is None else str(lost.error)
+        self.elections.reasons[lost.peer] = reason = lost.reason if lost.error is None else str(lost.error)
         if lost.error is not None or not lost.left:
             self.ctx.emit("warning", text=f"Server {lost.peer} is gone: {reason}")
 

@@ -17,18 +17,18 @@ class WorkerPresence:
     The ``now`` argument of each method is a ``time.monotonic()`` value.
     """
 
-    def __init__(self, workers: int, fewest: int, is_open: bool, patience: Patience, deadline_s: float) -> None:
+    def __init__(self, workers: int, min_workers: int, is_open: bool, patience: Patience, deadline_s: float) -> None:
         """Initialize the record.
 
         Args:
             workers: The initial number of workers.
-            fewest: The minimum number of workers. An elastic run pauses while it has fewer.
+            min_workers: The minimum number of workers. An elastic run pauses while it has fewer.
             is_open: Whether the run is elastic, so that more workers may join.
             patience: Decides how long a fast worker waits for the others before it runs ahead.
             deadline_s: The communication timeout, in seconds.
         """
         self.workers = set(range(workers))
-        self.fewest, self.is_open, self.deadline_s = fewest, is_open, deadline_s
+        self.min_workers, self.is_open, self.deadline_s = min_workers, is_open, deadline_s
         self.awaited = set(self.workers)  # their own local batches are reserved for them while they respond
         self.idle: list[int] = []  # workers that have asked for work, in order of arrival
         self.patience = patience
@@ -60,7 +60,7 @@ class WorkerPresence:
 
     def count(self, now: float) -> None:
         """Start or reset the timer that measures how long an elastic run has had too few workers."""
-        if len(self.workers) >= self.fewest:
+        if len(self.workers) >= self.min_workers:
             self._too_few_since = math.inf
         elif self.is_open and not self.are_too_few:
             self._too_few_since = now
@@ -82,7 +82,7 @@ class WorkerPresence:
                 )
         if now - self._too_few_since > DEADLINES * self.deadline_s:
             raise DeadlineExceeded(
-                f"The run needs at least {self.fewest} worker{'s' * (self.fewest != 1)}, but has {len(self.workers)} "
-                f"after waiting {DEADLINES * self.deadline_s:g} s for more to join. Start more workers, or increase "
-                "--deadline to wait longer."
+                f"The run needs at least {self.min_workers} worker{'s' * (self.min_workers != 1)}, but has "
+                f"{len(self.workers)} after waiting {DEADLINES * self.deadline_s:g} s for more to join. Start more "
+                "workers, or increase --deadline to wait longer."
             )

@@ -8,7 +8,7 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import Voter
 from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuffers
 from weft.patterns.parameter_server.serving.outbox import Outbox
-from weft.patterns.parameter_server.serving.served_shard import ServedShard, Step
+from weft.patterns.parameter_server.serving.served_shard import PendingUpdate, ServedShard
 from weft.patterns.parameter_server.tensor_layout import pack_rows, rows_in
 
 
@@ -21,24 +21,32 @@ class ChainReplication:
     def __init__(self, rank: int, voter: Voter, outbox: Outbox, gradients: GradientBuffers) -> None:
         self.rank, self.voter, self.outbox, self.gradients = rank, voter, outbox, gradients
         #: Updates that arrived before the coordinator's order to apply the previous one.
-        self.early: list[tuple[int, m.Copy, Bytes, Bytes]] = []
+        self.early: list[tuple[int, m.ForwardUpdate, Bytes, Bytes]] = []
 
     def forward_update(self, shard: ServedShard) -> None:
         """Forward the shard's pending update to the next replica, or notify the coordinator at the end of the chain."""
         holding, view = shard.holding, self.voter.view
-        assert shard.joined is not None
-        version, batch = shard.joined
-        behind = view.behind(shard.number, self.rank)
+        assert shard.pending is not None
+        version, batch = shard.pending
+        behind = view.successors(shard.number, self.rank)
         if not behind:
-            self.outbox.send(view.lead, m.Joined(view.epoch, shard.number, version, holding.square))
+            self.outbox.send(view.lead, m.UpdateReplicated(view.epoch, shard.number, version, holding.squared_norm))
             return
         counts, sparse = pack_rows(holding.rows)
-        copy = m.Copy(view.epoch, shard.number, version, batch, holding.square, sorted(holding.absent), counts)
-        self.outbox.send(behind[0], copy, [holding.joined.data, *sparse])
+        copy = m.ForwardUpdate(
+            view.epoch, shard.number, version, batch, holding.squared_norm, sorted(holding.absent), counts
+        )
+        self.outbox.send(behind[0], copy, [holding.gradient_memory.data, *sparse])
 
-    def take(
-        self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes, shard: ServedShard | None, version: int
-    ) -> Step | None:
+    def receive_update(
+        self,
+        peer: int,
+        copy: m.ForwardUpdate,
+        memory: Bytes,
+        row_memory: Bytes,
+        shard: ServedShard | None,
+        version: int,
+    ) -> PendingUpdate | None:
         """Store an update received from the previous replica, and pass it on along the chain.
 
         ``version`` is the number of updates that this server has applied.
@@ -46,19 +54,19 @@ class ChainReplication:
         Returns:
             The new pending update, or None if it was postponed because the previous update has not been applied yet.
         """
-        if shard is not None and shard.joined is not None and copy.version == shard.joined.version + 1:
+        if shard is not None and shard.pending is not None and copy.version == shard.pending.version + 1:
             self.early.append((peer, copy, memory, row_memory))
             return None
-        if shard is None or shard.joined is not None or copy.version != version + 1:
+        if shard is None or shard.pending is not None or copy.version != version + 1:
             raise CommError(
                 f"Server {peer} forwarded update {copy.version} of shard {copy.shard}, which this server did not "
                 f"expect. The last update that this server applied is {version}.",
                 (peer,),
             )
         holding = shard.holding
-        self.gradients.give_back(copy.shard, holding.joined)
+        self.gradients.release(copy.shard, holding.gradient_memory)
         holding.take(memory, frozenset(copy.absent), rows_in(row_memory, shard.flat.tables, copy.rows))
-        holding.square = copy.square
-        shard.joined = Step(copy.version, copy.batch)
+        holding.squared_norm = copy.squared_norm
+        shard.pending = PendingUpdate(copy.version, copy.batch)
         self.forward_update(shard)
-        return shard.joined
+        return shard.pending

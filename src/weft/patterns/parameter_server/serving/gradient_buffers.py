@@ -17,18 +17,18 @@ from weft.patterns.parameter_server.tensor_layout import ShardLayout
 class GradientBuffers:
     """A pool of receive buffers, which are reused once their gradients have been applied."""
 
-    def __init__(self, flats: Sequence[ShardLayout], compressors: Sequence[ShardCompressor]) -> None:
+    def __init__(self, layouts: Sequence[ShardLayout], compressors: Sequence[ShardCompressor]) -> None:
         """Create one pool per shard. ``compressors`` has one entry per shard, or is empty without compression."""
-        self.flats, self.compressors = flats, compressors
-        self.spare: list[list[Bytes]] = [[] for _ in flats]  # by shard
+        self.layouts, self.compressors = layouts, compressors
+        self.spare: list[list[Bytes]] = [[] for _ in layouts]  # by shard
         self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in message order
 
-    def place(self, message: m.Push | m.Copy, head: Head) -> Sequence[memoryview]:
+    def place(self, message: m.Push | m.ForwardUpdate, head: Head) -> Sequence[memoryview]:
         """Return the buffers that will receive a message's dense gradients and its sparse rows."""
-        flat = self.flats[message.shard]
+        flat = self.layouts[message.shard]
         placed = self.placed.setdefault(head.sender, deque())
         if self.compressors and isinstance(message, m.Push):
-            memory = np.empty(self.compressors[message.shard].at(message.batch), np.uint8)
+            memory = np.empty(self.compressors[message.shard].packed_bytes(message.batch), np.uint8)
         elif isinstance(message, m.Push) and head.lent is not None and flat.holds(head.lent):
             rows = np.empty(head.payload_bytes - flat.nbytes, np.uint8)
             placed.append((np.frombuffer(head.lent, np.uint8), rows))
@@ -54,17 +54,17 @@ class GradientBuffers:
     def take(self, shard: int) -> Bytes:
         """Return a buffer for the dense gradients of a shard."""
         spare = self.spare[shard]
-        return spare.pop() if spare else self.flats[shard].memory()
+        return spare.pop() if spare else self.layouts[shard].memory()
 
-    def give_back(self, shard: int, memory: Bytes) -> None:
+    def release(self, shard: int, memory: Bytes) -> None:
         """Return a buffer to the pool. Buffers that point into a worker's shared memory are not pooled."""
         if memory.flags.owndata:
             self.spare[shard].append(memory)
 
-    def discard(self, message: m.Push | m.Copy, memory: Bytes) -> None:
+    def discard(self, message: m.Push | m.ForwardUpdate, memory: Bytes) -> None:
         """Release the buffer of an ignored message."""
         if not (self.compressors and isinstance(message, m.Push)):
-            self.give_back(message.shard, memory)
+            self.release(message.shard, memory)
 
     def forget(self, sender: int) -> None:
         """Drop the buffers of a disconnected sender."""

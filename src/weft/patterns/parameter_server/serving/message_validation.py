@@ -16,14 +16,14 @@ from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayou
 from weft.patterns.training.evaluation import Totals
 
 # These are tuples, because an inline union would be rebuilt on every isinstance() call.
-FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.Look, m.Push)
+FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.PullRows, m.Push)
 FROM_SERVERS = (
-    *(m.Close, m.Copy, m.Joined, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
-    *(m.Busy, m.Misses, m.Propose, m.Install, m.Ready),
+    *(m.Close, m.ForwardUpdate, m.UpdateReplicated, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
+    *(m.Busy, m.Unreachable, m.Propose, m.Install, m.ViewInstalled),
 )
 FROM_COORDINATOR = (m.Close, m.Apply, m.Scored, m.Collect)
-GRADIENTS = (m.Push, m.Copy)
-SHARD_REQUESTS = (m.Pull, m.Look, m.Push)
+GRADIENTS = (m.Push, m.ForwardUpdate)
+SHARD_REQUESTS = (m.Pull, m.PullRows, m.Push)
 VIEWS = (m.Propose, m.Grant, m.Install)
 DONE_CARRIERS = (m.Ask, m.Push)
 
@@ -36,13 +36,13 @@ class MessageValidator:
     Each ``problem*`` method returns the reason why a message is invalid, or "" if the message is valid.
     """
 
-    def __init__(self, ctx: Context, flats: Sequence[ShardLayout], pushes: Sequence[ShardCompressor]) -> None:
+    def __init__(self, ctx: Context, layouts: Sequence[ShardLayout], pushes: Sequence[ShardCompressor]) -> None:
         """Initialize the validator.
 
         ``pushes`` holds each shard's gradient compressor, or is empty without compression.
         """
-        self.flats, self.pushes = flats, pushes
-        self.servers = range(ctx.world, ctx.world + len(flats))
+        self.layouts, self.pushes = layouts, pushes
+        self.servers = range(ctx.world, ctx.world + len(layouts))
         self.total_steps = ctx.total_steps
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
         held = sum(p.nbytes for p in ctx.facts.params) + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
@@ -57,9 +57,9 @@ class MessageValidator:
             return f"process {sender} sent a message that only servers may send"
         if isinstance(message, FROM_WORKERS) and sender in self.servers:
             return f"server {sender} sent a message that only workers may send"
-        if not 0 <= (shard := getattr(message, "shard", 0)) < len(self.flats):
-            return f"process {sender} referred to shard {shard}, but there are {len(self.flats)} shards"
-        if isinstance(message, VIEWS) and not message.view.is_valid_for(self.servers, len(self.flats)):
+        if not 0 <= (shard := getattr(message, "shard", 0)) < len(self.layouts):
+            return f"process {sender} referred to shard {shard}, but there are {len(self.layouts)} shards"
+        if isinstance(message, VIEWS) and not message.view.is_valid_for(self.servers, len(self.layouts)):
             return f"process {sender} sent an invalid view"
         if isinstance(message, m.Push) and not 0 <= message.batch < self.total_steps:
             return f"worker {sender} pushed local batch {message.share} of batch {message.batch}, which does not exist"
@@ -71,19 +71,19 @@ class MessageValidator:
             return f"server {sender} announced a state with an invalid size of {expected} bytes"
         if isinstance(message, GRADIENTS):
             return self._problem_of_gradient(message, sender)
-        if isinstance(message, m.Look):
-            return self._problem_of_look(message, sender)
+        if isinstance(message, m.PullRows):
+            return self._problem_of_row_pull(message, sender)
         return ""
 
     def payload_bytes(self, message: m.Any) -> int:
         """Return the expected size of the message's payload."""
-        if isinstance(message, m.Look):
+        if isinstance(message, m.PullRows):
             return message.count * INDEX_BYTES
         if isinstance(message, GRADIENTS):
-            flat = self.flats[message.shard]
+            flat = self.layouts[message.shard]
             counts = message.rows if len(message.rows) == len(flat.tables) else [0] * len(flat.tables)
             encoded = self.pushes[message.shard] if self.pushes and isinstance(message, m.Push) else None
-            nbytes = flat.nbytes if encoded is None else encoded.at(message.batch)
+            nbytes = flat.nbytes if encoded is None else encoded.packed_bytes(message.batch)
             return nbytes + rows_bytes(flat.tables, counts)
         if isinstance(message, m.State):
             return sum(math.prod(shape) * dtype_named(name).itemsize for _, shape, name in message.tensors)
@@ -97,16 +97,16 @@ class MessageValidator:
             return f"process {sender} sent a message that only the coordinator may send"
         if isinstance(message, SHARD_REQUESTS) and view.chains[message.shard][0] != server:
             return f"worker {sender} requested shard {message.shard}, which another server serves"
-        if isinstance(message, m.Copy) and server not in view.behind(message.shard, sender):
+        if isinstance(message, m.ForwardUpdate) and server not in view.successors(message.shard, sender):
             return f"server {sender} forwarded shard {message.shard}, but does not precede this server in its chain"
         return ""
 
-    def problem_of_push(self, push: m.Push, worker: int, reading: Mapping[int, int]) -> str:
+    def problem_of_push(self, push: m.Push, worker: int, read_versions: Mapping[int, int]) -> str:
         """Check the version, local batch index and weight of a push.
 
-        ``reading`` maps each worker to the version of the shard that the worker last pulled.
+        ``read_versions`` maps each worker to the version of the shard that the worker last pulled.
         """
-        version = reading.get(worker)
+        version = read_versions.get(worker)
         if version != push.version:
             return f"worker {worker} pushed a gradient for version {push.version}, but read version {version}"
         if not 0 <= push.share < self.shares:
@@ -120,23 +120,25 @@ class MessageValidator:
         if not isinstance(message, DONE_CARRIERS) or (done := message.done) is None:
             return ""
         if isinstance(message, m.Push) and (
-            len(self.flats) > 1 or (done.batch, done.share) != (message.batch, message.share)
+            len(self.layouts) > 1 or (done.batch, done.share) != (message.batch, message.share)
         ):
             return (
                 f"worker {worker} pushed local batch {message.share} of batch {message.batch} with a mismatched "
                 "completion report"
             )
-        if not (math.isfinite(done.loss) and 0 <= done.weight < math.inf and done.drawn > 0):
-            return f"worker {worker} reported a loss of {done.loss} for {done.weight} of {done.drawn} examples"
+        if not (math.isfinite(done.loss) and 0 <= done.weight < math.inf and done.global_batch_size > 0):
+            return (
+                f"worker {worker} reported a loss of {done.loss} for {done.weight} of {done.global_batch_size} examples"
+            )
         if not 0 <= done.version <= newest:
             return f"worker {worker} used version {done.version}, but the newest is {newest}"
         return ""
 
     def _problem_of_election(self, message: m.Any, sender: int) -> str:
         if isinstance(message, m.Grant):
-            if sender >= self.servers.stop or (message.told is None) != (sender not in self.servers):
+            if sender >= self.servers.stop or (message.status is None) != (sender not in self.servers):
                 return f"process {sender} sent a vote that does not match its role"
-            if message.told and any(c.shard not in range(len(self.flats)) for c in message.told.copies):
+            if message.status and any(c.shard not in range(len(self.layouts)) for c in message.status.copies):
                 return f"server {sender} reported a shard that does not exist"
         if isinstance(message, m.Install):
             chains = dict(enumerate(message.view.chains))
@@ -144,8 +146,8 @@ class MessageValidator:
                 return f"server {sender} sent an invalid view"
         return ""
 
-    def _problem_of_gradient(self, message: m.Push | m.Copy, sender: int) -> str:
-        flat = self.flats[message.shard]
+    def _problem_of_gradient(self, message: m.Push | m.ForwardUpdate, sender: int) -> str:
+        flat = self.layouts[message.shard]
         sizes = [table.piece.size for table in flat.tables]
         if len(message.rows) != len(sizes) or any(not 0 <= k <= n for k, n in zip(message.rows, sizes, strict=True)):
             return f"process {sender} pushed the row counts {message.rows} for tables of sizes {sizes}"
@@ -153,13 +155,13 @@ class MessageValidator:
             return f"process {sender} marked pieces {message.absent} as absent, but there are {len(flat.pieces)}"
         return ""
 
-    def _problem_of_look(self, look: m.Look, worker: int) -> str:
-        tables = self.flats[look.shard].tables
-        if not 0 <= look.table < len(tables):
-            return f"worker {worker} requested table {look.table}, but there are {len(tables)} tables"
-        piece = tables[look.table].piece
-        if not 0 <= look.count <= piece.size:
-            return f"worker {worker} requested {look.count} rows of {piece.name!r}, but this server has {piece.size}"
+    def _problem_of_row_pull(self, request: m.PullRows, worker: int) -> str:
+        tables = self.layouts[request.shard].tables
+        if not 0 <= request.table < len(tables):
+            return f"worker {worker} requested table {request.table}, but there are {len(tables)} tables"
+        piece = tables[request.table].piece
+        if not 0 <= request.count <= piece.size:
+            return f"worker {worker} requested {request.count} rows of {piece.name!r}, but this server has {piece.size}"
         return ""
 
 

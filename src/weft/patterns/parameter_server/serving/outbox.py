@@ -43,7 +43,7 @@ class Outbox:
     def refuse(self, peer: int, why: str) -> None:
         """Tell a worker that its message was rejected for the reason ``why``, and emit a warning."""
         self.ctx.emit("warning", text=f"Rejected a message: {why}.")
-        self.send(peer, m.Refused(why))
+        self.send(peer, m.Rejection(why))
 
     def count_into(self, report: StepReport) -> None:
         """Move the traffic counters into a step's report, and reset them."""

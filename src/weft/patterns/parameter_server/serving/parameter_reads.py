@@ -28,13 +28,15 @@ class ParameterReads:
         """
         self.outbox, self.voter, self.compressors, self.predicts = outbox, voter, compressors, predicts
 
-    def answer(self, peer: int, request: m.Pull | m.Look, payload: Sequence[memoryview], shard: ServedShard) -> None:
+    def answer(
+        self, peer: int, request: m.Pull | m.PullRows, payload: Sequence[memoryview], shard: ServedShard
+    ) -> None:
         """Send the requested values, or queue the request until its version is available."""
         if request.version > shard.holding.version:
             shard.waiting.append((peer, request, payload))
         elif isinstance(request, m.Pull):
             values = m.Values(self.voter.view.epoch, shard.number, shard.holding.version)
-            self.send_values(peer, shard, values, request.has, request.exact)
+            self.send_values(peer, shard, values, request.cached_version, request.exact)
         else:
             self._send_rows(peer, request, payload, shard)
 
@@ -45,36 +47,39 @@ class ParameterReads:
             self.answer(peer, request, payload, shard)
 
     def send_values(
-        self, peer: int, shard: ServedShard, message: m.Values | m.Train, has: int, exact: bool = False
+        self, peer: int, shard: ServedShard, message: m.Values | m.TrainOrder, cached_version: int, exact: bool = False
     ) -> None:
         """Send ``message`` to a worker, with the shard's parameters as its payload.
 
-        ``has`` is the version that the worker already holds. If that version is current, the payload is omitted.
+        ``cached_version`` is the version that the worker already holds. If it is current, the payload is omitted.
         """
         version = shard.holding.version
-        shard.reading[peer] = -1 if exact else version  # exact values are not used for gradients
+        shard.read_versions[peer] = -1 if exact else version  # exact values are not used for gradients
         ahead = self.predicts and not exact
         values = shard.holding.read_ahead() if ahead else shard.holding.read()  # kept for delay compensation
         if self.compressors:
-            self.outbox.send(peer, message, [] if has == version else [self._compressed(shard, values, ahead).data])
+            payload = [] if cached_version == version else [self._compressed(shard, values, ahead).data]
+            self.outbox.send(peer, message, payload)
             return
-        sending = self.outbox.send(peer, message, [] if has == version else [values.data])
+        sending = self.outbox.send(peer, message, [] if cached_version == version else [values.data])
         if sending is not None:
             shard.holding.buffers.sent(values, sending)
 
     def _compressed(self, shard: ServedShard, values: Bytes, ahead: bool) -> Bytes:
         """Return the compressed values of the current version, which are cached for all workers."""
         version = shard.holding.version
-        if shard.rounded.get(ahead, (-1,))[0] != version:
-            shard.rounded[ahead] = (version, self.compressors[shard.number].pack(values, 0, 0, feedback=False))
-        return shard.rounded[ahead][1]
+        if shard.compressed.get(ahead, (-1,))[0] != version:
+            shard.compressed[ahead] = (version, self.compressors[shard.number].pack(values, 0, 0, feedback=False))
+        return shard.compressed[ahead][1]
 
-    def _send_rows(self, peer: int, look: m.Look, payload: Sequence[Any], shard: ServedShard) -> None:
-        places = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
-        table = shard.holding.tables[look.table]
-        if not are_valid_indices(places, len(table)):
+    def _send_rows(self, peer: int, request: m.PullRows, payload: Sequence[Any], shard: ServedShard) -> None:
+        indices = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
+        table = shard.holding.tables[request.table]
+        if not are_valid_indices(indices, len(table)):
             self.outbox.refuse(
-                peer, f"worker {peer} requested a row outside the {len(table)} rows of table {look.table}"
+                peer, f"worker {peer} requested a row outside the {len(table)} rows of table {request.table}"
             )
             return
-        self.outbox.send(peer, m.Rows(self.voter.view.epoch, look.shard, look.table), [bytes_of(table[places])])
+        self.outbox.send(
+            peer, m.RowValues(self.voter.view.epoch, request.shard, request.table), [bytes_of(table[indices])]
+        )

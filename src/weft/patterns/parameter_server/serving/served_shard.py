@@ -11,7 +11,7 @@ from weft.patterns.parameter_server.shard import Pushed, ShardCopy
 from weft.patterns.parameter_server.work_queue import Share
 
 
-class Step(NamedTuple):
+class PendingUpdate(NamedTuple):
     """An update that the coordinator has ordered but this server has not applied yet."""
 
     version: int
@@ -24,27 +24,27 @@ class ServedShard:
     def __init__(self, number: int, holding: ShardCopy) -> None:
         self.number, self.holding, self.flat = number, holding, holding.flat
         self.held: dict[Share, Pushed] = {}
-        self.reading: dict[int, int] = {}  # the version that each worker is using
-        self.waiting: list[tuple[int, m.Pull | m.Look, Any]] = []  # reads of a future version
+        self.read_versions: dict[int, int] = {}  # the version that each worker is using
+        self.waiting: list[tuple[int, m.Pull | m.PullRows, Any]] = []  # reads of a future version
         # (version, compressed values), keyed by whether they are predicted
-        self.rounded: dict[bool, tuple[int, Bytes]] = {}
-        self.joined: Step | None = None  # the update that is aggregated but not yet applied
+        self.compressed: dict[bool, tuple[int, Bytes]] = {}
+        self.pending: PendingUpdate | None = None  # the update that is aggregated but not yet applied
 
     def state(self) -> CopyState:
-        joined = self.joined or Step(-1, -1)
-        return CopyState(self.number, self.holding.version, joined.version, self.holding.square, joined.batch)
+        pending = self.pending or PendingUpdate(-1, -1)
+        return CopyState(self.number, self.holding.version, pending.version, self.holding.squared_norm, pending.batch)
 
     def forget(self) -> None:
         """Free the old parameter versions that are no longer needed by any worker or pending gradient."""
-        self.holding.forget([*self.reading.values(), *(p.version for p in self.held.values())])
+        self.holding.forget([*self.read_versions.values(), *(p.version for p in self.held.values())])
 
     def forget_worker(self, worker: int) -> None:
         """Discard the pending read requests of a disconnected worker, and forget which version it was using."""
-        self.reading.pop(worker, None)
-        self.waiting = [wish for wish in self.waiting if wish[0] != worker]
+        self.read_versions.pop(worker, None)
+        self.waiting = [request for request in self.waiting if request[0] != worker]
 
     def drop(self) -> None:
         """Discard all pending gradients, reads and updates."""
-        self.held, self.waiting, self.joined = {}, [], None
-        self.reading = {}
+        self.held, self.waiting, self.pending = {}, [], None
+        self.read_versions = {}
         self.forget()

@@ -19,7 +19,7 @@ from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuff
 from weft.patterns.parameter_server.serving.message_validation import MessageValidator
 from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.parameter_reads import ParameterReads
-from weft.patterns.parameter_server.serving.served_shard import ServedShard, Step
+from weft.patterns.parameter_server.serving.served_shard import PendingUpdate, ServedShard
 from weft.patterns.parameter_server.serving.state_transfer import encode_state
 from weft.patterns.parameter_server.shard import FullModel, Pushed, ShardCopy, check_finite
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
@@ -34,42 +34,42 @@ Handlers = dict[type, Callable[..., None]]
 class Server:
     """The parameter shards that one server process holds, and the handlers for messages that read or update them."""
 
-    def __init__(self, ctx: Context, all_flats: Sequence[ShardLayout]) -> None:
+    def __init__(self, ctx: Context, layouts: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
         self.ctx, self.endpoint, self.pattern = ctx, ctx.elastic.endpoint, cast(ParameterServer, ctx.pattern)
-        self.rank, self.flats = ctx.rank, all_flats
-        self.servers = range(ctx.world, ctx.world + len(all_flats))
-        pushes = shard_compressors(ctx, self.pattern.compress, all_flats)
-        reads = shard_compressors(ctx, self.pattern.compress_values, all_flats)
+        self.rank, self.layouts = ctx.rank, layouts
+        self.servers = range(ctx.world, ctx.world + len(layouts))
+        pushes = shard_compressors(ctx, self.pattern.compress, layouts)
+        reads = shard_compressors(ctx, self.pattern.compress_values, layouts)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
-        self.built = FullModel(ctx)
+        self.full_model = FullModel(ctx)
         own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
-        self.shards = {n: ServedShard(n, ShardCopy(self.built, self.flats[n], self.pattern)) for n in own}
-        self.built.loaded = None
-        self.version = self.built.version
+        self.shards = {n: ServedShard(n, ShardCopy(self.full_model, self.layouts[n], self.pattern)) for n in own}
+        self.full_model.loaded = None
+        self.version = self.full_model.version
         self.open_from = self.version  # all earlier batches are closed
         self.closed: set[int] = set()  # later batches that are also closed
-        self.pending: Step | None = None  # the update that is closed but not yet applied
+        self.pending: PendingUpdate | None = None  # the update that is closed but not yet applied
         self.norm = 0.0  # the norm of the last applied update
-        self.left = False
+        self.has_ended = False
         self.outbox = Outbox(ctx)
-        self.validator = MessageValidator(ctx, self.flats, pushes)
-        self.gradients = GradientBuffers(self.flats, pushes)
+        self.validator = MessageValidator(ctx, self.layouts, pushes)
+        self.gradients = GradientBuffers(self.layouts, pushes)
         self.chains = ChainReplication(self.rank, self.voter, self.outbox, self.gradients)
         self.reads = ParameterReads(self.outbox, self.voter, reads, self.pattern.predicts)
         self.report = StepReport()
         self.handlers: Handlers = {
             m.Pull: self.on_read,
-            m.Look: self.on_read,
+            m.PullRows: self.on_read,
             m.Close: self.on_close,
-            m.Copy: self.on_copy,
+            m.ForwardUpdate: self.on_forwarded,
             m.Apply: self.on_apply,
             m.Scored: self.on_scored,
             m.Collect: self.on_collect,
             m.Leave: self.on_leave,
         }
 
-    def point(self) -> SafePoint:
+    def safe_point(self) -> SafePoint:
         """Return a safe point for a server that is not the coordinator."""
         report, self.report = self.report, StepReport()
         self.outbox.count_into(report)
@@ -83,7 +83,7 @@ class Server:
         if why := self.validator.problem_in_view(message, sender, self.rank, self.voter.view):
             return why
         if isinstance(message, m.Push):
-            return self.validator.problem_of_push(message, sender, self.shards[message.shard].reading)
+            return self.validator.problem_of_push(message, sender, self.shards[message.shard].read_versions)
         return ""
 
     @property
@@ -92,10 +92,10 @@ class Server:
 
     # -- workers
 
-    def on_read(self, peer: int, request: m.Pull | m.Look, payload: Sequence[memoryview]) -> None:
+    def on_read(self, peer: int, request: m.Pull | m.PullRows, payload: Sequence[memoryview]) -> None:
         self.reads.answer(peer, request, payload, self.shards[request.shard])
 
-    def hold(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
+    def store_gradient(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
         """Store a worker's gradient until the coordinator orders the update for its batch.
 
         Duplicate and late gradients are silently dropped. Return False only if the push has invalid row indices.
@@ -104,12 +104,12 @@ class Server:
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.flat.tables, push.rows)
         for some, table in zip(rows, shard.holding.tables, strict=True):
-            if not are_valid_indices(some.places, len(table)):
-                self.gradients.give_back(push.shard, memory)
+            if not are_valid_indices(some.indices, len(table)):
+                self.gradients.release(push.shard, memory)
                 self.outbox.refuse(peer, f"worker {peer} pushed a row outside the {len(table)} rows of a table")
                 return False
         if share in shard.held or self.is_closed(push.batch):  # a duplicate, or too late for its batch
-            self.gradients.give_back(push.shard, memory)
+            self.gradients.release(push.shard, memory)
         else:
             pushed = Pushed(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
             check_finite(shard.flat, pushed, push.batch)
@@ -125,7 +125,7 @@ class Server:
 
     def on_close(self, peer: int, close: m.Close, _: Any) -> None:
         begun = time.perf_counter()
-        self.pending = Step(close.version, close.batch)
+        self.pending = PendingUpdate(close.version, close.batch)
         for number in self.voter.view.served_by(self.rank):
             self.join(self.shards[number], close)
         self.report.compute_s += time.perf_counter() - begun
@@ -142,15 +142,15 @@ class Server:
         shard.holding.join(pushed, close.factor)
         others = [share for share in shard.held if share.batch == close.batch]  # too late to be included
         for each in [*pushed, *(shard.held.pop(share) for share in others)]:
-            self.gradients.give_back(shard.number, each.memory)
-        shard.joined = Step(close.version, close.batch)
+            self.gradients.release(shard.number, each.memory)
+        shard.pending = PendingUpdate(close.version, close.batch)
         if close.wait:
-            shard.holding.measure()
+            shard.holding.compute_norm()
             self.chains.forward_update(shard)
 
-    def on_copy(self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes) -> None:
-        joined = self.chains.take(peer, copy, memory, row_memory, self.shards.get(copy.shard), self.version)
-        self.pending = joined or self.pending
+    def on_forwarded(self, peer: int, copy: m.ForwardUpdate, memory: Bytes, row_memory: Bytes) -> None:
+        pending = self.chains.receive_update(peer, copy, memory, row_memory, self.shards.get(copy.shard), self.version)
+        self.pending = pending or self.pending
 
     def on_apply(self, peer: int, apply: m.Apply, _: Any) -> None:
         if self.pending is None or self.pending.version != apply.version:
@@ -161,7 +161,7 @@ class Server:
         self.apply(self.scale(apply.norm), apply.norm)
         early, self.chains.early = self.chains.early, []
         for each in early:
-            self.on_copy(*each)
+            self.on_forwarded(*each)
 
     def scale(self, norm: float) -> float:
         limit = self.pattern.clip_norm
@@ -179,10 +179,10 @@ class Server:
 
     def step(self, shard: ServedShard, scale: float) -> None:
         shard.holding.step(scale)
-        shard.joined = None
+        shard.pending = None
         shard.forget()
 
-    def count(self, step: Step) -> None:
+    def count(self, step: PendingUpdate) -> None:
         """Record that ``step`` has been applied."""
         self.version, self.pending = step.version, None
         self.closed.add(step.batch)
@@ -190,7 +190,7 @@ class Server:
             self.closed.remove(self.open_from)
             self.open_from += 1
 
-    def told(self) -> ServerStatus:
+    def status(self) -> ServerStatus:
         """Return this server's training progress, to be sent with its vote in an election."""
         copies = [shard.state() for shard in self.shards.values()]
         return ServerStatus(
@@ -199,14 +199,14 @@ class Server:
 
     def share_scores(self, scores: Scores) -> None:
         """Apply new validation scores on this server, and send them to all other servers."""
-        self.take_scores(scores)
+        self.apply_scores(scores)
         for other in sorted(set(self.servers) - {self.rank}):
             self.outbox.send(other, m.Scored(self.epoch, scores))
 
     def on_scored(self, peer: int, scored: m.Scored, _: Any) -> None:
-        self.take_scores(scored.scores)
+        self.apply_scores(scored.scores)
 
-    def take_scores(self, scores: Scores) -> None:
+    def apply_scores(self, scores: Scores) -> None:
         self.ctx.scoreboard.scores = scores
         for shard in self.shards.values():
             if shard.holding.version == scores.step:
@@ -220,7 +220,7 @@ class Server:
         self.outbox.send(peer, message, payload)
 
     def on_leave(self, peer: int, leave: m.Leave, _: Any) -> None:
-        self.left = True
+        self.has_ended = True
 
     def forget(self, lost: Lost) -> None:
         """Drop the pending transfers and reads of a disconnected process."""

@@ -26,12 +26,12 @@ def encode_state(epoch: int, shard: int, version: int, state: dict[str, Any]) ->
 
 def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> dict[str, Any]:
     """Decode the state that server ``peer`` sent. Raise CommError if it is invalid."""
-    data, at, tensors = np.frombuffer(payload[0], np.uint8) if payload else np.empty(0, np.uint8), 0, {}
+    data, offset, tensors = np.frombuffer(payload[0], np.uint8) if payload else np.empty(0, np.uint8), 0, {}
     try:
         for name, shape, dtype in message.tensors:
             tensors[name] = tensor = torch.empty(shape, dtype=dtype_named(dtype))
-            tensor.view(-1).view(torch.uint8).numpy()[:] = data[at : at + tensor.nbytes]
-            at += tensor.nbytes
+            tensor.view(-1).view(torch.uint8).numpy()[:] = data[offset : offset + tensor.nbytes]
+            offset += tensor.nbytes
         return cast(dict[str, Any], tree.decode(msgspec.json.decode(message.tree), tensors))
     except (ValueError, TypeError, KeyError, RuntimeError, msgspec.MsgspecError, WeftError) as error:
         raise CommError(f"Server {peer} sent training state that cannot be decoded: {error}", (peer,)) from error

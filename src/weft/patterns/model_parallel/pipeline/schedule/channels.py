@@ -64,15 +64,15 @@ def issue_order(program: Program, rank: int) -> list[Action | Transfer]:
     ready: dict[Input | None, int] = {}
     timed: list[tuple[tuple[int, int, int], Action | Transfer]] = []
     for action in _execute(program)[0]:
-        at, given, channel = program.placement[action.stage], program.produces(action), program.sends(action)
+        at, produced, channel = program.placement[action.stage], program.produces(action), program.sends(action)
         start = max(free[at], ready.get(program.needs(action), 0))
         free[at] = start + (2 if action.kind == "B" else 1)
         if at == rank:
             timed.append(((start, 1, at), action))
-        if given is not None:
-            ready[given] = free[at]
+        if produced is not None:
+            ready[produced] = free[at]
             if channel is not None and rank in channel:
-                timed.append(((free[at], 0, at), Transfer(given, *channel)))
+                timed.append(((free[at], 0, at), Transfer(produced, *channel)))
     return [what for _, what in sorted(timed, key=lambda each: each[0])]
 
 

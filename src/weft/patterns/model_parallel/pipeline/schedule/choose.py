@@ -128,16 +128,16 @@ def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
 
     Raise ConfigError if no schedule fits.
     """
-    able = [one for one in ranked if one.fits]
-    if not able:
+    feasible = [one for one in ranked if one.fits]
+    if not feasible:
         least = min(ranked, key=lambda one: max(one.memory_bytes))
         raise ConfigError(
             f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
             f"needs {format_size(max(least.memory_bytes))} when its stages are balanced for speed. Use more ranks, or "
             "smaller micro-batches."
         )
-    quickest = min(one.step_s for one in able)
-    return min((one for one in able if one.step_s <= quickest * (1 + TIE)), key=lambda one: one.simplicity)
+    fastest = min(one.step_s for one in feasible)
+    return min((one for one in feasible if one.step_s <= fastest * (1 + TIE)), key=lambda one: one.simplicity)
 
 
 def why(ranked: Sequence[RankedSchedule]) -> str:
@@ -145,16 +145,16 @@ def why(ranked: Sequence[RankedSchedule]) -> str:
     choice = best(ranked)
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
     rest = [one for one in ranked if one is not choice]
-    able = [one for one in rest if one.fits]
-    as_quick = [one for one in able if one.step_s < choice.step_s]
-    if as_quick:
-        parts.append(f"{as_quick[0].words} is less than {TIE:.0%} faster and more complex".replace("%", " %"))
-    others = sorted((one for one in able if one not in as_quick), key=lambda one: one.step_s)[:1]
-    others += [one for one in sorted(able, key=lambda one: one.simplicity)[:1] if one not in others + as_quick]
+    feasible = [one for one in rest if one.fits]
+    near_ties = [one for one in feasible if one.step_s < choice.step_s]
+    if near_ties:
+        parts.append(f"{near_ties[0].words} is less than {TIE:.0%} faster and more complex".replace("%", " %"))
+    others = sorted((one for one in feasible if one not in near_ties), key=lambda one: one.step_s)[:1]
+    others += [one for one in sorted(feasible, key=lambda one: one.simplicity)[:1] if one not in others + near_ties]
     parts += [f"{one.words} {_seconds_and_bubble(one)}{_messages(one, choice)}" for one in others]
-    quicker = [one for one in rest if not one.fits and one.step_s < choice.step_s]
-    if quicker:
-        one = min(quicker, key=lambda one: one.step_s)
+    faster = [one for one in rest if not one.fits and one.step_s < choice.step_s]
+    if faster:
+        one = min(faster, key=lambda one: one.step_s)
         parts.append(
             f"{one.words} would take {format_time(one.step_s)} but needs {format_size(max(one.memory_bytes))} of "
             f"memory (limit {format_size(one.allowed_bytes)})"
@@ -187,9 +187,9 @@ class _Cuts:
         return [by_stage(blocks, cut.stages) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:
-        quickest = partition(self.pieces, lists.placement, microbatches=lists.pieces, in_flight=held)
-        if max(_memory(lists, self.costs(quickest), self.sizes)) <= self.memory_bytes:
-            return quickest
+        fastest = partition(self.pieces, lists.placement, microbatches=lists.pieces, in_flight=held)
+        if max(_memory(lists, self.costs(fastest), self.sizes)) <= self.memory_bytes:
+            return fastest
         try:
             return partition(
                 self.pieces,
@@ -199,7 +199,7 @@ class _Cuts:
                 memory_bytes=self.memory_bytes,
             )
         except ConfigError:
-            return quickest
+            return fastest
 
 
 def _memory(lists: Program, costs: Sequence[Sequence[Cost]], sizes: Sequence[float]) -> tuple[float, ...]:

@@ -81,7 +81,7 @@ def partition(
     if not any(block.seconds for block in blocks):
         raise ConfigError("Every block costs 0 seconds. Measure the blocks, or give each a cost of 1.")
 
-    table = _Table(blocks, ranks, num_ranks, held, memory_bytes, looped, microbatches or 4 * num_ranks)
+    table = _PrefixCosts(blocks, ranks, num_ranks, held, memory_bytes, looped, microbatches or 4 * num_ranks)
     moved = False
     if per_rank == 1:
         cuts = _within_memory(table)
@@ -108,14 +108,14 @@ def partition(
 
 
 def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
-    cures = [f"at most {(most := blocks // per_rank)} rank{'s' * (most != 1)}"] if blocks >= per_rank else []
+    remedies = [f"at most {(most := blocks // per_rank)} rank{'s' * (most != 1)}"] if blocks >= per_rank else []
     fit = blocks // ranks
-    cures += [f"at most {fit} stage{'s' * (fit != 1)} per rank"] if per_rank > 1 and fit else []
-    cures += ["more and smaller blocks in the task's blocks(model)"]
+    remedies += [f"at most {fit} stage{'s' * (fit != 1)} per rank"] if per_rank > 1 and fit else []
+    remedies += ["more and smaller blocks in the task's blocks(model)"]
     each = f" ({per_rank} on each of {ranks} ranks)" if per_rank > 1 else ""
     return (
         f"{blocks} parts (the model's blocks, plus the code after the last one) cannot fill {ranks * per_rank} "
-        f"stages{each}. Use {', or '.join(cures)}."
+        f"stages{each}. Use {', or '.join(remedies)}."
     )
 
 
@@ -124,7 +124,7 @@ Price = tuple[float, float]  # (term that is summed over stages, term that is ma
 Sides = tuple[tuple[int, int], tuple[int, int]]  # the (begin, end) blocks of a rank's two stages in a V
 
 
-class _Table:
+class _PrefixCosts:
     """Prefix sums over the blocks, which give the cost of any stage in constant time."""
 
     def __init__(
@@ -192,7 +192,7 @@ class _Table:
 # One stage per rank, and looped placements
 
 
-def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) -> Cuts | None:
+def _best_cuts(table: _PrefixCosts, price: Callable[[int, int, int], Price | None]) -> Cuts | None:
     """Find the stage boundaries that minimize a cost function, using dynamic programming.
 
     Args:
@@ -221,7 +221,7 @@ def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) ->
     return None if last is None else last[1]
 
 
-def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cuts:
+def _fewest_bytes(table: _PrefixCosts, slowest: Sequence[float], allowed: float) -> Cuts:
     """Return the stage boundaries that minimize traffic. The caller must ensure that the limits can be met.
 
     Args:
@@ -240,7 +240,7 @@ def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cu
     return cuts
 
 
-def _within_memory(table: _Table) -> Cuts:
+def _within_memory(table: _PrefixCosts) -> Cuts:
     """Return the fastest stage boundaries that fit in memory, with one stage per rank.
 
     If no partition fits, return the one with the lowest peak memory.
@@ -249,22 +249,22 @@ def _within_memory(table: _Table) -> Cuts:
     def seconds(stage: int, begin: int, end: int) -> Price | None:
         return (0.0, table.seconds(begin, end)) if table.memory(stage, begin, end) <= table.allowed else None
 
-    quickest = _best_cuts(table, seconds)
-    if quickest is not None:
-        return _fewest_bytes(table, [table.pace(quickest)] * len(table.ranks), table.allowed)
+    fastest = _best_cuts(table, seconds)
+    if fastest is not None:
+        return _fewest_bytes(table, [table.pace(fastest)] * len(table.ranks), table.allowed)
     least = _best_cuts(table, lambda *stage: (0.0, table.memory(*stage)))
     assert least is not None
     return least
 
 
-def _bounds(table: _Table) -> list[float]:
+def _bounds(table: _PrefixCosts) -> list[float]:
     """Return the candidate time limits for the slowest stage, in seconds. The search runs once for each limit."""
     evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
     assert evenest is not None
     return [table.slowest_stage(evenest) * times * TOLERANCE for times in SLOWEST]
 
 
-def _looped(table: _Table) -> Cuts:
+def _looped(table: _PrefixCosts) -> Cuts:
     """Return the best stage boundaries for a looped placement, ignoring the memory limit."""
     rounds = [_slowest_of_round(table, begin) for begin in range(table.num_blocks)]
     found = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
@@ -272,7 +272,7 @@ def _looped(table: _Table) -> Cuts:
     return _fewest_bytes(table, [seconds for seconds in slowest for _ in range(table.num_ranks)], math.inf)
 
 
-def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
+def _best_rounds(table: _PrefixCosts, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
     """Find the best division of the blocks for a looped placement, and return the slowest stage time of each round.
 
     A round is a group of consecutive stages, one on each rank. The search minimizes the sum of the returned times.
@@ -294,7 +294,7 @@ def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float)
     return best[-1][1]
 
 
-def _slowest_of_round(table: _Table, begin: int) -> list[float]:
+def _slowest_of_round(table: _PrefixCosts, begin: int) -> list[float]:
     """Compute how well the blocks from ``begin`` onward can be balanced over one stage per rank.
 
     Entry ``end`` of the result is the time of the slowest stage in the best split of blocks ``begin:end``. It is
@@ -316,7 +316,7 @@ def _slowest_of_round(table: _Table, begin: int) -> list[float]:
 # V placement
 
 
-def _v(table: _Table) -> Cuts:
+def _v(table: _PrefixCosts) -> Cuts:
     """Return the best stage boundaries for a V placement, ignoring the memory limit."""
     tried = _looped(table)
 
@@ -335,7 +335,7 @@ def _v(table: _Table) -> Cuts:
     return _inwards(table, table.pace(cuts), table.slowest_stage(cuts), sent)
 
 
-def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Sides], Price]) -> Cuts:
+def _inwards(table: _PrefixCosts, rank_s: float, stage_s: float, price: Callable[[Sides], Price]) -> Cuts:
     """Find the stage boundaries that minimize the cost function ``price`` for a V placement.
 
     In a V placement, each rank holds one early and one late stage. The search therefore works inward, giving each rank
@@ -372,7 +372,7 @@ def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Side
 
 
 def _both_sides(
-    table: _Table, i: int, j: int, ranks_left: int, rank_s: float, stage_s: float
+    table: _PrefixCosts, i: int, j: int, ranks_left: int, rank_s: float, stage_s: float
 ) -> Iterator[tuple[int, int]]:
     """Yield the ways in which one rank can take a stage from each end of blocks ``i:j`` within the time limits.
 
@@ -391,7 +391,7 @@ def _both_sides(
 # Local search under a memory limit
 
 
-def _move_cuts(table: _Table, cuts: Cuts) -> Cuts:
+def _move_cuts(table: _PrefixCosts, cuts: Cuts) -> Cuts:
     """Move stage boundaries until no move improves the partition. Fitting in memory has the highest priority."""
 
     def rate(cuts: Cuts) -> tuple[float, ...]:

@@ -104,10 +104,10 @@ class Program:
 
     def sends(self, action: Action) -> tuple[int, int] | None:
         """Return the channel ``(from rank, to rank)`` for the result of ``action``, or None if nothing is sent."""
-        given = self.produces(action)
-        if given is None or self.placement[given.stage] == self.placement[action.stage]:
+        produced = self.produces(action)
+        if produced is None or self.placement[produced.stage] == self.placement[action.stage]:
             return None
-        return self.placement[action.stage], self.placement[given.stage]
+        return self.placement[action.stage], self.placement[produced.stage]
 
 
 def place(placement: Placement, ranks: int, stages_per_rank: int) -> tuple[int, ...]:

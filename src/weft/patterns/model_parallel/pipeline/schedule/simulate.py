@@ -86,7 +86,7 @@ def simulate(
     sizes = sizes or (1.0,) * program.microbatches
     _check(program, costs, link, sizes, cores, action_s, sending)
     run = _Simulator(program, costs_by_chunk(program, costs), link, sizes, action_s, cores, blocks=sending == "blocks")
-    run.go()
+    run.simulate_step()
     sent = [(action, run.bytes_of(action)) for row in program.actions for action in row if program.sends(action)]
     return Simulation(
         program=program,
@@ -157,7 +157,7 @@ class _Simulator:
         self.jobs: list[tuple[float, int, bool]] = []  # (virtual end time, rank, whether it copies a message)
         self.in_transit: list[tuple[float, int, Input]] = []  # (arrival time, receiving rank, input)
 
-    def go(self) -> None:
+    def simulate_step(self) -> None:
         for rank in range(self.program.ranks):
             self.begin(rank)
         while self.jobs or self.in_transit:
@@ -187,10 +187,10 @@ class _Simulator:
 
     def finish(self, rank: int, copied: bool) -> None:
         action = self.program.actions[rank][self.position[rank]]
-        given, channel = self.program.produces(action), self.program.sends(action)
+        produced, channel = self.program.produces(action), self.program.sends(action)
         if not copied:
             self.timeline[rank].append(Span(self.started_s[rank], self.now, action))
-        if channel is not None and given is not None:
+        if channel is not None and produced is not None:
             speed = self.speed_of(channel)
             takes_s = self.bytes_of(action) / speed.bytes_per_s
             if self.blocks and not copied:
@@ -199,9 +199,9 @@ class _Simulator:
             if not self.blocks:
                 self.channel_free_s[channel] = max(self.channel_free_s[channel], self.now) + takes_s
             left_s = self.now if self.blocks else self.channel_free_s[channel]
-            heapq.heappush(self.in_transit, (left_s + speed.latency_s, channel[1], given))
-        elif given is not None:
-            self.available.add(given)
+            heapq.heappush(self.in_transit, (left_s + speed.latency_s, channel[1], produced))
+        elif produced is not None:
+            self.available.add(produced)
         self.position[rank] += 1
         self.idle[rank] = True
         self.begin(rank)
