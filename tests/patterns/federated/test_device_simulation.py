@@ -38,7 +38,7 @@ def test_a_round_is_closed_by_the_last_that_is_needed(
     for k, one in enumerate(rounds):
         assert 1 <= len(one.clients) <= needed
         assert len(set(one.clients)) == len(one.clients)
-        assert one.seconds >= max(fleet.takes[one.clients]) - 1e-6
+        assert one.seconds >= max(fleet.duration_s[one.clients]) - 1e-6
         assert k == 0 or one.begun == pytest.approx(rounds[k - 1].begun + rounds[k - 1].seconds)
 
 
@@ -76,7 +76,7 @@ def test_nobody_waits(seed: int, needed: int, concurrency: int, leaves: float, a
         for client, version in zip(one.clients, one.begins, strict=True):
             assert 0 <= version <= k
             earliest, latest = rounds[version].begun, ends[version]
-            assert one.begun - latest - 1e-6 <= fleet.takes[client] <= ends[k] - earliest + 1e-6
+            assert one.begun - latest - 1e-6 <= fleet.duration_s[client] <= ends[k] - earliest + 1e-6
         assert all(version in earlier.needed for version in one.begins for earlier in rounds[version:k])
         assert len(one.needed) <= concurrency
 

@@ -41,7 +41,7 @@ def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
         numbers.copy_(torch.randn(len(numbers), dtype=dtype))
         kept = memory.copy()
         packed = sender.pack(memory, batch, 1, feedback=True)
-        assert len(packed) == sender.at(batch) == receiver.at(batch)
+        assert len(packed) == sender.packed_bytes(batch) == receiver.packed_bytes(batch)
         receiver.unpack(packed, found, batch, 1)
         assert np.array_equal(memory, kept)
         given, came = flat.views(memory)[0], flat.views(found)[0]
@@ -70,6 +70,6 @@ def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec
         came += flat.parameters(found)[0]
     held = torch.zeros_like(total)
     for k, residual in sender.residuals.items():
-        begin = sender.runs[k].begin // 8
+        begin = sender.spans[k].begin // 8
         held[begin : begin + len(residual)] = residual
     assert torch.allclose(came + held, total, atol=1e-6)

@@ -89,12 +89,12 @@ def test_own_share_first_then_what_is_free() -> None:
 def test_in_step_with_one_process_a_share_is_left_to_its_worker_if_that_answers() -> None:
     queue = WorkQueue(3, 0, staleness=0, start=0)
     queue.pause(10)
-    assert queue.take(0, there={0, 1}) == Share(0, 0)
-    assert queue.take(0, there={0, 1}) == Share(0, 2), "whose worker is gone"
-    assert queue.take(0, there={0, 1}) is None
-    assert queue.take(1, there={0, 1}) == Share(0, 1)
+    assert queue.take(0, reachable={0, 1}) == Share(0, 0)
+    assert queue.take(0, reachable={0, 1}) == Share(0, 2), "whose worker is gone"
+    assert queue.take(0, reachable={0, 1}) is None
+    assert queue.take(1, reachable={0, 1}) == Share(0, 1)
     queue.lost(1)
-    assert queue.take(0, there={0}) == Share(0, 1)
+    assert queue.take(0, reachable={0}) == Share(0, 1)
 
 
 def test_a_pause_takes_nothing_back() -> None:
