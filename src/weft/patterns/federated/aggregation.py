@@ -9,16 +9,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from weft.aggregate.combine import Combine
-from weft.errors import TaskError
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
-from weft.patterns.federated.rounds import Request
+from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import effective_steps
-from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.running_buffers import fill_lowest
 
 
@@ -30,7 +27,7 @@ class ClientWeights(NamedTuple):
 
 
 def client_weights(
-    pattern: Federated, selected: Round, examples: Sequence[int], requests: Callable[[int], Request]
+    pattern: Federated, selected: Round, examples: Sequence[int], requests: Callable[[int], RoundRequest]
 ) -> ClientWeights:
     """Compute each client's weight, either in proportion to its number of ``examples`` or uniformly.
 
@@ -38,11 +35,11 @@ def client_weights(
     a client that took more local steps. ``requests`` returns what the server asks of a client.
     """
     clients = selected.clients
-    of_loss = of_update = update_weights(examples, pattern.counts).tolist()
+    of_loss = of_update = update_weights(examples, pattern.weighting).tolist()
     if pattern.normalise:
         steps = [requests(client).steps for client in clients]
         distances = effective_steps(requests(clients[0]).options[0], max(steps))
-        of_update = update_weights(examples, pattern.counts, [distances[number] for number in steps]).tolist()
+        of_update = update_weights(examples, pattern.weighting, [distances[number] for number in steps]).tolist()
     if selected.begins:
         staleness = [requests(clients[0]).round - version for version in selected.begins]
         of_update = [weight / math.sqrt(1 + late) for weight, late in zip(of_update, staleness, strict=True)]
@@ -56,16 +53,16 @@ class UpdateSum:
     """
 
     def __init__(
-        self, pattern: Federated, global_model: GlobalModel, rows: int, corrections: DriftCorrection | None
+        self, pattern: Federated, global_model: GlobalModel, num_kept: int, corrections: DriftCorrection | None
     ) -> None:
-        """Allocate the sums, and space for ``rows`` individual client updates (0 if only the sum is needed)."""
+        """Allocate the sums, and space for ``num_kept`` individual client updates (0 if only the sum is needed)."""
         self.pattern, self.corrections = pattern, corrections
         params = global_model.params
         self.flat_sums, sums = stacked_zeros(params, 1, global_model.separate)
         self.sums = [t[0] for t in sums]  # per-parameter views of flat_sums
         self.buffers = BufferMean(global_model.buffers)
         #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
-        self.per_client = params[0].new_zeros(rows, 1 + sum(p.numel() for p in params)).detach()
+        self.per_client = params[0].new_zeros(num_kept, 1 + sum(p.numel() for p in params)).detach()
         self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
 
     def start_round(self, selected: Round, weights: ClientWeights) -> None:
@@ -84,7 +81,7 @@ class UpdateSum:
             rows = [self.clients.index(client) for client in sent.clients]
             self.per_client[rows, 0] = 1.0
             self.per_client[rows, 1:] = torch.cat([rows_of(update) for update in sent.updates], 1).to(self.per_client)
-        weights = sent.weights if self.pattern.counts == "examples" else [1.0] * len(sent.clients)
+        weights = sent.weights if self.pattern.weighting == "examples" else [1.0] * len(sent.clients)
         scales = [self.weights.update[client] * weight for client, weight in zip(sent.clients, weights, strict=True)]
         scale = torch.tensor(scales, dtype=torch.float64).to(self.sums[0])
         sums, updates = (self.flat_sums, sent.flat) if sent.flat else (self.sums, sent.updates)
@@ -127,27 +124,3 @@ class BufferMean:
         for total, buffer in zip(self.sums, self.buffers, strict=True):
             if weight:
                 buffer.copy_(total / weight if buffer.is_floating_point() else total)
-
-
-def combine_robustly(
-    rule: Combine, per_client: Tensor, clients: Sequence[int], liars: ByzantineWorkers, number: int
-) -> Tensor:
-    """Aggregate the clients' individual updates into one, using a Byzantine-robust rule.
-
-    Args:
-        rule: The aggregation rule.
-        per_client: One row per client, laid out as in ``UpdateSum.per_client``.
-        clients: The client that each row belongs to.
-        liars: The simulated Byzantine clients, whose attack is applied before aggregation.
-        number: The zero-based round number, for the error message.
-    """
-    sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
-    updates = liars.apply_attack(sent)
-    known = len(sent) - len(updates)
-    if len(updates) < rule.least_without(known):
-        raise TaskError(
-            f"Round {number + 1} has usable updates from only {len(updates)} client{'s' * (len(updates) != 1)}, "
-            f"because the others dropped out or sent non-finite values. combine={rule} needs at least "
-            f"{rule.least_without(known)}. Sample more clients."
-        )
-    return rule(torch.stack(list(updates.values())), known)

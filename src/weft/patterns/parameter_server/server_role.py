@@ -24,7 +24,7 @@ from weft.patterns.parameter_server.coordination.replication import Replication
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.message_validation import GRADIENTS
 from weft.patterns.parameter_server.serving.server import Handlers, Server
-from weft.patterns.parameter_server.tensor_layout import flats
+from weft.patterns.parameter_server.tensor_layout import shard_layouts
 
 TICK_S = 0.5  # the interval at which an idle server checks for a stop request
 UNSETTLED_TICK_S = 0.02  # the same interval during a failover
@@ -32,6 +32,7 @@ CATCH_UP_BATCHES = 8  # batches that a restarted server skips at a time, so that
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
+    """Run a server until the run ends. This is the entry point of the server role."""
     try:
         process = ServerProcess(ctx)
     except RuntimeError as error:
@@ -49,30 +50,38 @@ class ServerProcess:
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
-        self.server = Server(ctx, flats(pattern, ctx.facts))
+        self.server = Server(ctx, shard_layouts(pattern, ctx.facts))
         self.coordinator: Coordinator | None = None
         self.replication: Replication | None = None
-        self.handlers: Handlers = {m.Push: self.on_push, **self.server.handlers}
+        self.handlers: Handlers = {
+            m.Push: self.on_push,
+            **self.server.handlers,
+        }
         if pattern.replicas > 1 or ctx.rank == ctx.world:
-            self.coordinator = Coordinator(self.server, self.turn, self.may_lead)
-            self.handlers |= {m.Join: self.on_join, **self.coordinator.handlers}
+            self.coordinator = Coordinator(self.server, self.poll, self.may_lead)
+            self.handlers |= {
+                m.Join: self.on_join,
+                **self.coordinator.handlers,
+            }
             if pattern.replicas > 1:
-                self.replication = Replication(self.server, self.coordinator, self.take)
+                self.replication = Replication(self.server, self.coordinator, self.dispatch)
                 self.handlers |= self.replication.handlers
 
     def run(self) -> Iterator[SafePoint]:
-        server, coordinator = self.server, self.coordinator
+        """Lead while this server is the coordinator and follow otherwise, until the run ends."""
+        server = self.server
+        coordinator = self.coordinator
         if coordinator is None:
-            server.built.release()  # only the coordinator reassembles the full model
+            server.full_model.release()  # only the coordinator reassembles the full model
         if self.replication is not None and self.replication.is_blank:
             self.replication.rejoin()
         try:
-            while not server.left:
+            while not server.has_ended:
                 if coordinator is None or not coordinator.leads:
                     yield from self.follow()
                     continue
                 yield from coordinator.lead()
-                if coordinator.leads and not server.left:  # otherwise another server has taken over
+                if coordinator.leads and not server.has_ended:  # otherwise another server has taken over
                     coordinator.finish()
                     return
         except GeneratorExit:
@@ -83,53 +92,66 @@ class ServerProcess:
     def follow(self) -> Iterator[SafePoint]:
         """Handle one event while another server coordinates, and yield a safe point if an update was applied."""
         version = self.server.version
-        self.turn()
+        self.poll()
         if self.server.version > version:
             if self.coordinator is not None:
                 checkpoint = self.coordinator.checkpoint
                 checkpoint.follow(min(self.server.version, checkpoint.position + CATCH_UP_BATCHES))
-            yield self.server.point()
+            yield self.server.safe_point()
 
     def may_lead(self) -> bool:
         return self.replication is None or self.replication.is_in_force
 
     # -- messages
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Wait briefly for the next event and serve it, then run the periodic checks."""
-        coordinator, replication = self.coordinator, self.replication
-        waits_s = [TICK_S if replication is None or replication.succession.is_settled else UNSETTLED_TICK_S]
+        coordinator = self.coordinator
+        replication = self.replication
+        waits_s = [TICK_S]
+        if replication is not None and not replication.elections.is_settled:
+            waits_s = [UNSETTLED_TICK_S]
         if coordinator is not None:
             waits_s += coordinator.presence.waits(time.monotonic())
         self.receive(min(waits_s))
+
+        # Timeouts can expire without any event.
         if coordinator is not None:
             coordinator.assign_work()  # a worker may have recovered, or waited long enough
             coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
         if replication is not None:
-            replication.succession.tend()
-            self.take_own_messages()
+            replication.elections.tick()
+            self.dispatch_own_messages()
 
     def receive(self, timeout_s: float) -> None:
-        self.take_own_messages()
+        self.dispatch_own_messages()
         try:
             event = self.server.endpoint.recv_any(timeout_s, self.place)
         except DeadlineExceeded:
             return
         if isinstance(event, Arrival):
-            self.take(event.peer, m.decode(event.head.meta), event.payload)
+            message = m.decode(event.head.meta)
+            self.dispatch(event.peer, message, event.payload)
         elif isinstance(event, Lost):
             self.on_lost(event)
         elif isinstance(event, Joined):
             self.on_connect(event.peer)
         elif isinstance(event, Silent):
             self.on_silent(event)
-        self.take_own_messages()
+        self.dispatch_own_messages()
 
-    def take_own_messages(self) -> None:
+    def dispatch_own_messages(self) -> None:
         while self.server.outbox.to_self:
-            self.take(self.server.rank, self.server.outbox.to_self.popleft(), ())
+            message = self.server.outbox.to_self.popleft()
+            self.dispatch(self.server.rank, message, payload=())
 
-    def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
+    def dispatch(
+        self,
+        peer: int,
+        message: m.Any,
+        payload: Sequence[memoryview],
+    ) -> None:
+        """Pass a message to its handler, unless it belongs to another epoch."""
         if self.replication is not None and self.replication.defer_if_early(peer, message, payload):
             return
         if isinstance(message, GRADIENTS):
@@ -151,43 +173,64 @@ class ServerProcess:
             CommError: If the message is invalid. The endpoint then closes the connection to the sender.
         """
         message = m.decode(head.meta)
-        if why := self.refusal(message, head):
-            raise CommError(f"{why} (message type {type(message).__name__})", (head.sender,))
+        why = self.refusal(message, head)
+        if why:
+            raise CommError(
+                f"{why} (message type {type(message).__name__})",
+                (head.sender,),
+            )
         if isinstance(message, GRADIENTS):
             return self.server.gradients.place(message, head)
-        return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
+        if not head.payload_bytes:
+            return []
+        return [np.empty(head.payload_bytes, np.uint8).data]
 
     def refusal(self, message: m.Any, head: Head) -> str:
         """Return the reason to reject a message, or "" if it is valid."""
         if type(message) not in self.handlers:
             return f"process {head.sender} sent a message that this server does not handle"
-        if why := self.server.validator.problem(message, head.sender, head.payload_bytes):
+        why = self.server.validator.problem(message, head.sender, head.payload_bytes)
+        if why:
             return why
         if not self.is_current(message):
             return ""  # it will be ignored
-        if self.coordinator is not None and (why := self.coordinator.refusal(message, head.sender)):
-            return why
-        return self.server.refusal(message, head.sender)
+        if self.coordinator is not None:
+            why = self.coordinator.refusal(message, head.sender)
+        return why or self.server.refusal(message, head.sender)
 
-    def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
+    def on_push(
+        self,
+        peer: int,
+        push: m.Push,
+        memory: Bytes,
+        row_memory: Bytes,
+    ) -> None:
         """Store a worker's gradients and acknowledge them.
 
         If the push includes a completion report, handle it as a request for more work instead of sending an Ack.
         """
-        if not self.server.hold(peer, push, memory, row_memory):
+        if not self.server.store_gradient(peer, push, memory, row_memory):
             return
         if self.coordinator is not None and push.done is not None:
-            self.handlers[m.Ask](peer, m.Ask(push.epoch, push.done), ())
+            ask = m.Ask(push.epoch, push.done)
+            self.handlers[m.Ask](peer, ask, ())
         else:
-            self.server.outbox.send(peer, m.Ack(self.server.epoch, push.shard, push.batch, push.share))
+            ack = m.Ack(
+                epoch=self.server.epoch,
+                shard=push.shard,
+                batch=push.batch,
+                share=push.share,
+            )
+            self.server.outbox.send(peer, ack)
 
     # -- membership
 
     @property
     def receives_workers(self) -> bool:
         """Whether this server is the coordinator, or will be once a majority has adopted its view."""
-        is_elected = self.replication is not None and bool(self.replication.adopted)
-        return is_elected or (self.coordinator is not None and self.coordinator.leads)
+        if self.replication is not None and self.replication.adopted:
+            return True
+        return self.coordinator is not None and self.coordinator.leads
 
     def on_join(self, peer: int, join: m.Join, _: Any) -> None:
         if self.coordinator is not None and self.receives_workers:
@@ -195,13 +238,13 @@ class ServerProcess:
 
     def on_connect(self, peer: int) -> None:
         if self.replication is not None:
-            self.replication.succession.on_connect(peer)
+            self.replication.elections.on_connect(peer)
         if peer not in self.server.servers and self.receives_workers:
             self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # the view may have changed since the start
 
     def on_lost(self, lost: Lost) -> None:
-        if self.replication is not None and self.replication.has_missed_the_end(lost):
-            self.server.left = True
+        if self.replication is not None and self.replication.has_missed_end(lost):
+            self.server.has_ended = True
             return
         self.server.forget(lost)
         if lost.peer not in self.server.servers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
@@ -12,18 +13,14 @@ from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates
 
 
+@dataclass
 class SequentialClients:
     """A simulator that runs one client at a time and restores the model in between."""
 
-    def __init__(
-        self,
-        clients: Sequence[Client],
-        selection: ClientSelection,
-        personal_parts: PersonalModels | None,
-        corrections: DriftCorrection | None,
-    ) -> None:
-        self.clients, self.selection = clients, selection
-        self.personal_parts, self.corrections = personal_parts, corrections
+    clients: Sequence[Client]
+    selection: ClientSelection
+    personal_layers: PersonalModels | None
+    corrections: DriftCorrection | None
 
     def replies(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
         """Train the clients one at a time, and yield the reply of each.
@@ -31,15 +28,15 @@ class SequentialClients:
         An update shares memory with the model, so it is only valid until the iterator advances.
         """
         for client in clients:
-            with self.turn_of(client) as reply:
+            with self.activate(client) as reply:
                 yield reply()
 
     @contextmanager
-    def turn_of(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
+    def activate(self, client: int) -> Iterator[Callable[[], ClientUpdates]]:
         """Give the model to one client, and yield the function that trains it and returns its reply."""
-        global_model, parts = self.clients[0].training.global_model, self.personal_parts
-        if client in global_model.late:
-            global_model.load_version(global_model.late[client])
+        global_model, parts = self.clients[0].training.global_model, self.personal_layers
+        if client in global_model.stale_versions:
+            global_model.load_version(global_model.stale_versions[client])
         if parts is not None:
             parts.enter(client)
         if self.corrections is not None:
@@ -47,6 +44,6 @@ class SequentialClients:
         yield lambda: self.clients[client].reply(self.selection.request(client), self.corrections)
         if parts is not None:
             parts.leave()
-        if client in global_model.late:
+        if client in global_model.stale_versions:
             global_model.load_version(self.selection.number)
         global_model.restore()

@@ -16,7 +16,7 @@ from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.facts import ItemFact, PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
+from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import (
@@ -61,9 +61,9 @@ def learn(
         flow = trace_data_flow(staged, batch, held_out)
         check_stages(staged, flow.uses, flow.written, batch, held_out, flow.loss_aside)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(len(staged.blocks) + 1)]
-        with background_load(beside, lambda: background_forward(task, model, staged, batch)):
-            items, unsplit = profile(task, model, staged, batch, weights, split)
+        weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(staged.num_items)]
+        with background_load(beside, lambda: background_forward(staged, batch)):
+            items, unsplit = profile(staged, batch, weights, split)
     finally:
         staged.undo()
         for n, p in model.named_parameters():
@@ -110,16 +110,14 @@ def execution_order(task: Task, model: nn.Module, batch: Any, names: Sequence[st
 
 
 @torch.no_grad()
-def background_forward(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
+def background_forward(staged: StagedModel, batch: Any) -> None:
     """Run a forward pass to simulate the load of another worker. This is called in a forked process."""
     torch.set_num_threads(1)  # only the forking thread survives a fork
     staged.compute = call_directly
-    staged.run(lambda: task.loss(model, batch), 0, len(staged.blocks) + 1, None)
+    staged.run(lambda: staged.task.loss(staged.model, batch), 0, staged.num_items, None)
 
 
 def profile(
-    task: Task,
-    model: nn.Module,
     staged: StagedModel,
     batch: Any,
     weights: Sequence[Sequence[nn.Parameter]],
@@ -140,13 +138,13 @@ def profile(
     while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
         if split and not unsplit:
             try:
-                halves.append(TimedPass(task, model, staged, batch, weights, split=True))
+                halves.append(TimedPass(staged, batch, weights, split=True))
             except CannotSplitBackward as error:
                 unsplit, halves = str(error), []
-        whole.append(TimedPass(task, model, staged, batch, weights, split=False, count=not whole))
+        whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
     counted = whole.pop(0)
     del halves[:1]
-    num = len(staged.blocks) + 1
+    num = staged.num_items
 
     # Medians compare items well, but a step also pays for occasional slow items. On a busy machine, the mean pass takes
     # about 10% longer than the sum of the medians, so scale them up.
@@ -189,27 +187,26 @@ class TimedPass:
 
     def __init__(
         self,
-        task: Task,
-        model: nn.Module,
         staged: StagedModel,
         batch: Any,
         weights: Sequence[Sequence[nn.Parameter]],
         split: bool,
         count: bool = False,
     ) -> None:
-        num = len(staged.blocks) + 1
+        num = staged.num_items
+        model = staged.model
         self.staged, self.split = staged, split
-        self.given: list[list[Tensor]] = [[]]
-        self.made: list[list[Tensor]] = []
+        self.inputs: list[list[Tensor]] = [[]]
+        self.output: list[list[Tensor]] = []
         self.forward_s, self.saved = [0.0] * num, [0] * num
         self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
         self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
         staged.compute = self._compute
         self._begun = time.perf_counter()
         with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
-            loss = staged.run(lambda: task.loss(model, batch), 0, num, None)
+            loss = staged.run(lambda: staged.task.loss(staged.model, batch), 0, num, None)
         self.forward_s[-1] = time.perf_counter() - self._begun
-        self.made.append([loss])
+        self.output.append([loss])
         grads = [torch.ones_like(loss)]
         self._later: list[tuple[int, Callable[[], None]]] = []
         for k in reversed(range(num)):
@@ -218,9 +215,9 @@ class TimedPass:
             self._catch_up(waiting)
         self._catch_up(self._later)
         self._later.clear()
-        self.output_bytes = [sum(t.numel() * t.element_size() for t in made) for made in self.made[:-1]] + [0]
-        self.made.clear()
-        self.given.clear()
+        self.output_bytes = [sum(t.numel() * t.element_size() for t in output) for output in self.output[:-1]] + [0]
+        self.output.clear()
+        self.inputs.clear()
 
     def _catch_up(self, waiting: Sequence[tuple[int, Callable[[], None]]]) -> None:
         """Compute and time the deferred weight gradients in ``waiting``.
@@ -234,13 +231,13 @@ class TimedPass:
             self.weight_gradient_s[k] = time.perf_counter() - begin
 
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        made = forward(*args, **kwargs)
+        output = forward(*args, **kwargs)
         self.forward_s[k] = time.perf_counter() - self._begun
-        given = as_received(made)
-        self.made.append(tensors_of(made))
-        self.given.append([t for t in tensors_of(given) if t.requires_grad])
+        inputs = as_received(output)
+        self.output.append(tensors_of(output))
+        self.inputs.append([t for t in tensors_of(inputs) if t.requires_grad])
         self._begun = time.perf_counter()
-        return given
+        return inputs
 
     def _save(self, tensor: Tensor) -> Tensor:
         mine = local_tensor(tensor)
@@ -250,15 +247,14 @@ class TimedPass:
         return tensor
 
     def _backward(self, k: int, grads: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> list[Tensor]:
-        given, floats = self.given[k], [t for t in self.made[k] if t.is_floating_point()]
-        pairs = [(t, grad) for t, grad in zip(floats, grads, strict=True) if t.requires_grad]
-        made, grads = [t for t, _ in pairs], [grad for _, grad in pairs]
+        inputs, floats = self.inputs[k], [t for t in self.output[k] if t.is_floating_point()]
+        output, grads = differentiable(zip(floats, grads, strict=True))
         begin = time.perf_counter()
-        if not made or not self.split:
-            back = full_backward(made, grads, given)
+        if not output or not self.split:
+            back = full_backward(output, grads, inputs)
             self.backward_s[k] = self.input_gradient_s[k] = time.perf_counter() - begin
             return back
-        back, later = self._try(k, lambda: input_gradient(made, grads, given, weights))
+        back, later = self._try(k, lambda: input_gradient(output, grads, inputs, weights))
         self.input_gradient_s[k] = time.perf_counter() - begin
         self._later.append((k, later))
         return back
