@@ -26,7 +26,7 @@ from weft.tasks.digits import Digits
 
 
 @pytest.mark.full
-def test_bf16_autocast_is_close_by_loss(tmp_path: Path) -> None:
+def test_bf16_autocast_loss_is_close_to_float32(tmp_path: Path) -> None:
     losses = [
         weft.run(
             Digits(),
@@ -42,7 +42,7 @@ def test_bf16_autocast_is_close_by_loss(tmp_path: Path) -> None:
     assert losses[1] == pytest.approx(losses[0], rel=0.05)
 
 
-# -- BatchNorm: local normalisation, statistics averaged by examples at each step
+# -- BatchNorm: local normalization, with statistics averaged at each step
 
 
 class Normed(Regression):
@@ -51,7 +51,7 @@ class Normed(Regression):
 
 
 def test_batchnorm_statistics_are_the_weighted_mean(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One step from the same start: the joined statistics are the mean of each share's, weighted by its examples."""
+    """After one step, the statistics are the mean over the local batches, weighted by their sizes."""
     monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
     got = train(tmp_path, Normed(), 3, batch=40, steps=1, partition="one-two-five")
     seed(key_int(3, "data"))
@@ -86,7 +86,7 @@ class Counted(Regression):
 
 @pytest.mark.parametrize("workers", rest_full([4, 1]))
 def test_integer_buffers_count_every_step(tmp_path: Path, workers: int) -> None:
-    """In step 9 of 4 workers rank 0 has no examples, and its own count stands still: the largest is right."""
+    """With 4 workers, rank 0 has no examples in step 9 and its counter lags. The maximum is correct."""
     got = weft.run(Counted(), workers=workers, batch=26, steps=9, cluster="inprocess", run_dir=tmp_path / "run")
     state = checkpoint.newest_good(Path(got.run_dir) / "checkpoints")[0].parts["worker-0"]
     assert state["model"]["num_calls"].item() == 9
@@ -98,7 +98,7 @@ class Noisy(Regression):
 
 
 @pytest.mark.full
-def test_dropout_repeats_between_runs(tmp_path: Path) -> None:
+def test_dropout_is_reproducible(tmp_path: Path) -> None:
     first = train(tmp_path / "a", Noisy(), 2, batch=24)
     again = train(tmp_path / "b", Noisy(), 2, batch=24)
     assert all(torch.equal(first[n], again[n]) for n in first)
@@ -108,7 +108,7 @@ drawn: list[tuple[float, float, float]] = []
 
 
 class Draws(Regression):
-    """Tells what the three generators gave in each step of each rank."""
+    """Records a sample from each of the three global generators, for each rank and step."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if model.training:
@@ -119,17 +119,17 @@ class Draws(Regression):
 def test_noise_differs_between_ranks_and_steps(tmp_path: Path) -> None:
     drawn.clear()
     train(tmp_path, Draws(), 3, batch=24, steps=4)
-    steps = drawn[-3 * 4 :]  # the first are the preflight's
+    steps = drawn[-3 * 4 :]  # earlier samples come from the preflight
     for generator in zip(*steps, strict=True):
         assert len(set(generator)) == 3 * 4
 
 
-# -- what the result says
+# -- reported losses
 
 
 @pytest.mark.parametrize("workers", rest_full([3, 1]))
-def test_train_loss_is_of_the_joined_batch(tmp_path: Path, workers: int) -> None:
-    """After one step, with examples of different length: the loss of the initial model on the global batch."""
+def test_train_loss_covers_the_global_batch(tmp_path: Path, workers: int) -> None:
+    """After one step, it is the initial model's loss on the global batch, even with variable-length examples."""
     settings = {"batch": 10, "steps": 1, "seed": 3, "dtype": "float64", "cluster": "inprocess"}
     result = weft.run(Ragged(), workers=workers, run_dir=tmp_path / "run", **settings)
     task = Ragged()
@@ -143,7 +143,7 @@ def test_train_loss_is_of_the_joined_batch(tmp_path: Path, workers: int) -> None
 
 
 @pytest.mark.parametrize("workers", rest_full([4, 1]))
-def test_held_out_loss_is_of_the_whole_set(tmp_path: Path, workers: int) -> None:
+def test_validation_loss_covers_the_full_set(tmp_path: Path, workers: int) -> None:
     result = weft.run(
         Regression(), workers=workers, steps=3, dtype="float64", cluster="inprocess", run_dir=tmp_path / "run"
     )
@@ -155,7 +155,7 @@ def test_held_out_loss_is_of_the_whole_set(tmp_path: Path, workers: int) -> None
 
 
 @pytest.mark.smoke
-def test_what_the_model_keeps_in_eval_mode_stays_so(tmp_path: Path) -> None:
+def test_frozen_modules_stay_in_eval_mode(tmp_path: Path) -> None:
     """Evaluation in the middle must not switch a frozen BatchNorm back to training."""
 
     class FrozenNorm(Normed):

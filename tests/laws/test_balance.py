@@ -1,4 +1,4 @@
-"""Shares that follow speed change who computes what, never the update. Speeds are scripted, so that shares really change."""
+"""Load balancing changes the local batch sizes, but not the update. Worker speeds are scripted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TASKS: dict[str, tuple[Callable[[], weft.Task], int]] = {
 
 @pytest.fixture
 def scripted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rank r needs 2 + (r + 1) n seconds for n examples, whatever the clock says; decisions come often."""
+    """Make rank r report 2 + (r + 1) n seconds for n examples, and rebalance frequently."""
     monkeypatch.setattr(load_balancing, "HALF", 2)
     observe = Balancer.observe
 
@@ -55,7 +55,7 @@ def changes(run_dir: str | Path) -> list[tuple[int, list[int]]]:
 @pytest.mark.smoke
 @pytest.mark.usefixtures("scripted")
 @pytest.mark.parametrize(("name", "workers"), rest_full([("ragged", 3), ("odd", 4), ("adamw", 2)]))
-def test_balanced_equals_one_process_on_the_joined_batch(tmp_path: Path, name: str, workers: int) -> None:
+def test_balanced_run_equals_one_process(tmp_path: Path, name: str, workers: int) -> None:
     make, batch = TASKS[name]
     truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
     result = weft.run(make(), workers=workers, **settings(tmp_path, batch))
@@ -70,7 +70,7 @@ def test_balanced_equals_one_process_on_the_joined_batch(tmp_path: Path, name: s
 
 @pytest.fixture
 def prescribed(monkeypatch: pytest.MonkeyPatch) -> Callable[[list[tuple[int, list[int]]]], None]:
-    """Shares as a record says, by step."""
+    """Return a function that prescribes the local batch sizes per step."""
 
     def prescribe(record: list[tuple[int, list[int]]]) -> None:
         at = dict(record)
@@ -88,8 +88,8 @@ def prescribed(monkeypatch: pytest.MonkeyPatch) -> Callable[[list[tuple[int, lis
     return prescribe
 
 
-def test_shards_of_1_2_5(tmp_path: Path, prescribed: Callable[..., None]) -> None:
-    """The weight law, where examples are of different length; shares change at every step, and one is 0 now and then."""
+def test_uneven_local_batches_are_weighted_correctly(tmp_path: Path, prescribed: Callable[..., None]) -> None:
+    """Examples have different lengths. The local batch sizes change at every step and are sometimes 0."""
     cuts = itertools.cycle([[1, 2, 5], [5, 1, 2], [0, 3, 5], [8, 0, 0]])
     record = [(step, shares) for step, shares in zip(range(1, 15), cuts, strict=False)]
     prescribed(record)
@@ -101,8 +101,8 @@ def test_shards_of_1_2_5(tmp_path: Path, prescribed: Callable[..., None]) -> Non
 
 @pytest.mark.full
 @pytest.mark.usefixtures("scripted")
-def test_shares_replayed_from_the_record_are_bit_equal(tmp_path: Path, prescribed: Callable[..., None]) -> None:
-    """With noise keyed by rank: what a rank draws depends on its share, so other shares would give other bits."""
+def test_replaying_recorded_batch_sizes_is_bit_exact(tmp_path: Path, prescribed: Callable[..., None]) -> None:
+    """The noise is seeded per rank, so different local batch sizes give a different result."""
     first = weft.run(Augmented(), workers=3, **settings(tmp_path, 20, run_dir=tmp_path / "first", dtype="float32"))
     record = changes(first.run_dir)
     assert record
@@ -117,7 +117,7 @@ def test_shares_replayed_from_the_record_are_bit_equal(tmp_path: Path, prescribe
 @pytest.mark.full
 @pytest.mark.usefixtures("scripted")
 @pytest.mark.parametrize("failed_at", rest_soak([17, 9, 26]))
-def test_a_resumed_run_goes_on_with_the_recorded_shares(tmp_path: Path, failed_at: int) -> None:
+def test_resume_keeps_the_recorded_batch_sizes(tmp_path: Path, failed_at: int) -> None:
     job = settings(tmp_path, 21, save_every=3)
     truth = final_parameters(weft.run(Augmented(), workers=3, **job | {"run_dir": tmp_path / "truth"}).run_dir)
     weft.run(Augmented(), workers=3, **job, restarts=1, faults=[raise_error(rank=1, step=failed_at)])
@@ -130,7 +130,7 @@ def test_a_resumed_run_goes_on_with_the_recorded_shares(tmp_path: Path, failed_a
 @pytest.mark.full
 @pytest.mark.usefixtures("scripted")
 @pytest.mark.parametrize("change", [{"workers": 2}, {"balance": "none"}, {"workers": 1}])
-def test_resume_may_change_world_and_balance(tmp_path: Path, change: dict[str, Any]) -> None:
+def test_resume_can_change_world_size_and_balancing(tmp_path: Path, change: dict[str, Any]) -> None:
     job = settings(tmp_path, 24, save_every=10, faults=[raise_error(rank=0, step=26)])
     with pytest.raises(weft.MemberFailed):
         weft.run(Regression(), workers=3, **job)
@@ -140,12 +140,12 @@ def test_resume_may_change_world_and_balance(tmp_path: Path, change: dict[str, A
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
     rebalanced = len(changes(tmp_path / "run")) > before
-    assert rebalanced == (change.get("workers", 0) > 1)  # equal shares again, and these are then balanced anew
+    assert rebalanced == (change.get("workers", 0) > 1)  # a resize resets the sizes, so they are rebalanced
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("scripted")
-def test_resume_may_turn_it_on(tmp_path: Path) -> None:
+def test_resume_can_enable_balancing(tmp_path: Path) -> None:
     job = settings(tmp_path, 24, balance="none", save_every=10, faults=[raise_error(rank=0, step=16)])
     with pytest.raises(weft.MemberFailed):
         weft.run(Regression(), workers=3, **job)
@@ -158,8 +158,10 @@ class Normed(Regression):
         return torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
 
 
-def test_batchnorm_keeps_a_quarter_of_an_equal_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One example cannot be normalised: torch raises. The last batch of an epoch is left out, as its shares are smaller."""
+def test_batchnorm_keeps_at_least_a_quarter_of_the_even_batch_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """BatchNorm raises on a single example. The run ends before the short last batch of the epoch."""
     observe = Balancer.observe
     monkeypatch.setattr(load_balancing, "HALF", 1)
     monkeypatch.setattr(Balancer, "observe", lambda self, seconds: observe(self, [9.0 * self.shares[0], 0.1, 0.1]))
@@ -168,9 +170,7 @@ def test_batchnorm_keeps_a_quarter_of_an_equal_share(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.full
-def test_the_smaller_last_batch_of_an_epoch_tells_nothing_of_speed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_last_batch_is_not_used_to_measure_speed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Any] = []
     monkeypatch.setattr(Balancer, "observe", lambda self, seconds: seen.append(seconds))
     weft.run(

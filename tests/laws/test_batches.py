@@ -1,4 +1,4 @@
-"""Whatever form a batch has, and whatever types its numbers: a run equals one process, or is refused before training."""
+"""A run equals one process for any batch container and any mix of dtypes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 
 STEPS = 3
-TRAIN, TEST = 33, 17  # shares and micro-batches differ by one
-BEGIN = 1_750_000_000.0  # float32 knows the time to two minutes, and a visit takes seconds
+TRAIN, TEST = 33, 17  # the sizes of local batches and micro-batches differ by one
+BEGIN = 1_750_000_000.0  # float32 has a resolution of two minutes here, and a visit takes seconds
 FIELDS = ("places", "visit", "begin", "end", "origin")
 
 
 class Named(dict):
-    """Its keys are its attributes."""
+    """A dict with attribute access."""
 
     def __init__(self, *args: Any, **fields: Any) -> None:
         super().__init__(*args, **fields)
@@ -62,7 +62,7 @@ def by_attribute(batch: Any) -> dict[str, Tensor]:
     return {name: getattr(batch, name) for name in FIELDS}
 
 
-#: How a batch is made of its fields, and taken apart again.
+#: For each container, functions that pack and unpack the fields.
 FORMS: dict[str, tuple[Callable[..., Any], Callable[[Any], Any]]] = {
     "dict": (dict, lambda batch: batch),
     "dict-like": (UserDict, lambda batch: batch),
@@ -77,7 +77,7 @@ FORMS: dict[str, tuple[Callable[..., Any], Callable[[Any], Any]]] = {
 
 
 class Visits(weft.Task):
-    """Some places in each visit, by which to tell how long it takes. The first tensor of a batch has a row for each place."""
+    """Predicts a visit's duration from its places. A batch's first tensor has a row per place, not per example."""
 
     defaults = weft.Defaults(batch=TRAIN, steps=STEPS, epochs=None)
 
@@ -122,7 +122,7 @@ class Visits(weft.Task):
 
 
 def alone(task: Visits) -> tuple[dict[str, Tensor], float]:
-    """Plain PyTorch, which takes all visits at once: parameters, and the held-out loss."""
+    """Train on the full batch in plain PyTorch, and return the parameters and the validation loss."""
     train, test = task.data()
     model = task.model()
     optimizer = task.optimizer(model.parameters())
@@ -164,7 +164,9 @@ PATTERNS: dict[str, tuple[Pattern, int, str]] = {
         pytest.param("mesh", "dict", marks=pytest.mark.multiprocess),
     ],
 )
-def test_any_batch_weighs_what_it_was_drawn_of_and_keeps_its_types(tmp_path: Path, pattern: str, form: str) -> None:
+def test_any_batch_container_is_weighted_by_its_examples_and_keeps_its_dtypes(
+    tmp_path: Path, pattern: str, form: str
+) -> None:
     task, (how, workers, cluster) = Visits(form), PATTERNS[pattern]
     run = weft.run(task, how, cluster, workers=workers, run_dir=tmp_path / "run", partition="shuffle", steps=STEPS)
     parameters, loss = alone(task)

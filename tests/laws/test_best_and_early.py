@@ -1,4 +1,4 @@
-"""--keep-best, --stop-early and ReduceLROnPlateau do what a plain loop does, whoever dies and when."""
+"""--keep-best, --stop-early and ReduceLROnPlateau match a plain loop, even after failures."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def check_equal(result: weft.RunResult, truth: Truth) -> None:
 
 
 def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
-    """Where no plain loop makes the same steps: with what follows from the run's own evaluations."""
+    """Check a run against its own evaluations, for patterns that do not equal a plain loop."""
     folder = Path(result.run_dir)
     losses = {e.step: e.values["loss"] for e in read_events(folder / "events.jsonl") if e.kind == "eval"}
     assert list(losses) == list(range(EVERY, result.steps + 1, EVERY))
@@ -113,7 +113,7 @@ def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
 @pytest.mark.parametrize(
     "pattern", [weft.AllReduce(shared_step="on"), "sharded", weft.Pipeline(schedule="1f1b")], ids=str
 )
-def test_equal_to_a_plain_loop(tmp_path: Path, truth: Truth, pattern: Any) -> None:
+def test_equals_a_plain_loop(tmp_path: Path, truth: Truth, pattern: Any) -> None:
     check_equal(weft.run(Plateau(), pattern=pattern, run_dir=tmp_path, **JOB), truth)
 
 
@@ -124,7 +124,7 @@ def test_two_servers_equal_a_plain_loop(tmp_path: Path, truth: Truth) -> None:
 @pytest.mark.parametrize(
     "pattern", [weft.LocalSGD(every=EVERY), weft.Gossip(), weft.Federated(clients=4, local_steps=2)], ids=str
 )
-def test_workers_that_train_apart(tmp_path: Path, pattern: Any) -> None:
+def test_patterns_with_local_updates_stop_and_resume_consistently(tmp_path: Path, pattern: Any) -> None:
     job = QUICK | {"pattern": pattern, "steps": 5000, "save_every": 2 * EVERY}
     whole = weft.run(Plateau(), run_dir=tmp_path / "whole", **job)
     check_consistent(whole)
@@ -149,13 +149,13 @@ def broken_off(run_dir: Path, step: int) -> Path:
         pytest.param(11, "ps", marks=pytest.mark.ci),
     ],
 )
-def test_a_resume_goes_on_counting(tmp_path: Path, truth: Truth, after_best: int, pattern: str) -> None:
+def test_resume_keeps_the_patience_counter(tmp_path: Path, truth: Truth, after_best: int, pattern: str) -> None:
     broken_off(tmp_path, truth.best_step + after_best)
     check_equal(weft.resume(tmp_path, task=Plateau(), pattern=pattern, workers=3), truth)
 
 
-def test_a_pause_does_not_count(tmp_path: Path, truth: Truth) -> None:
-    """As those of `weft tune`."""
+def test_pause_does_not_count_toward_patience(tmp_path: Path, truth: Truth) -> None:
+    """`weft tune` pauses its trials in this way."""
     pause = Interrupts()
     pause.pause_at = (truth.best_step + 1) / STEPS
     with pytest.raises(Paused):
@@ -163,7 +163,7 @@ def test_a_pause_does_not_count(tmp_path: Path, truth: Truth) -> None:
     check_equal(weft.resume(tmp_path, task=Plateau()), truth)
 
 
-def test_another_metric_begins_anew(tmp_path: Path, truth: Truth) -> None:
+def test_changing_the_metric_resets_the_best_value(tmp_path: Path, truth: Truth) -> None:
     result = weft.resume(
         broken_off(tmp_path, truth.steps - 1), task=Plateau(), keep_best="loss:max", stop_early="loss:max:patience=4"
     )
@@ -172,7 +172,7 @@ def test_another_metric_begins_anew(tmp_path: Path, truth: Truth) -> None:
 
 
 class DiesSaving(Plateau):
-    """Whoever first commits the checkpoint of ``step`` is killed, before or after that."""
+    """Kills the first process that commits the checkpoint of ``step``, before or after the commit."""
 
     def __init__(self, step: int, when: str, mark: Path) -> None:
         super().__init__()
@@ -215,14 +215,14 @@ def test_killed_while_saving(tmp_path: Path, truth: Truth, recovery: str, step: 
 
 
 @pytest.mark.multiprocess
-def test_servers_that_return_go_on_counting(tmp_path: Path, truth: Truth) -> None:
+def test_restarted_server_keeps_the_patience_counter(tmp_path: Path, truth: Truth) -> None:
     faults = [kill(2, truth.best_step + 5)]
     check_equal(weft.run(Plateau(), pattern=REPLICATED, faults=faults, run_dir=tmp_path, **JOB), truth)
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("when", "restarts"), [("before", None), ("after", 0)])
-def test_peers_lose_the_one_that_saves(tmp_path: Path, when: str, restarts: int | None) -> None:
+def test_gossip_survives_the_loss_of_the_saving_peer(tmp_path: Path, when: str, restarts: int | None) -> None:
     task = DiesSaving(4 * EVERY, when, tmp_path / "died")
     job = JOB | {"workers": 3, "steps": 5000, "link": "tcp", "restarts": restarts}
     check_consistent(weft.run(task, pattern="gossip", run_dir=tmp_path / "run", **job), rates=False)
@@ -230,7 +230,7 @@ def test_peers_lose_the_one_that_saves(tmp_path: Path, when: str, restarts: int 
 
 
 class Scripted(Regression):
-    """Its metric "score" is, after each step, the next of ``values``."""
+    """The metric "score" takes the next of ``values`` after each step."""
 
     def __init__(self, *values: float) -> None:
         super().__init__()
@@ -260,7 +260,9 @@ class Scripted(Regression):
         ((1, 0, 2, 3, 0, 0), "", 4, 6),
     ],
 )
-def test_what_is_better(tmp_path: Path, values: tuple[float, ...], options: str, best: int, end: int) -> None:
+def test_improvement_handles_ties_non_finite_values_and_min_delta(
+    tmp_path: Path, values: tuple[float, ...], options: str, best: int, end: int
+) -> None:
     watched = {"keep_best": "score:max", "stop_early": f"score:patience=2{options}"}
     result = weft.run(Scripted(*values), steps=6, cluster="inprocess", run_dir=tmp_path, **watched)
     assert (result.best_step, result.steps, bool(result.ended_early)) == (best, end, end < 6)
@@ -284,13 +286,13 @@ def test_what_is_better(tmp_path: Path, values: tuple[float, ...], options: str,
         ),
     ],
 )
-def test_refusals(tmp_path: Path, asked: dict[str, Any], words: str) -> None:
+def test_invalid_metric_options_are_rejected(tmp_path: Path, asked: dict[str, Any], words: str) -> None:
     with pytest.raises(weft.ConfigError, match=words):
         weft.run(Scripted(1), cluster="inprocess", run_dir=tmp_path, **asked)
 
 
 @pytest.mark.unit
-def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> None:
+def test_plateau_scheduler_uses_the_schedule_metric(tmp_path: Path) -> None:
     class Named(Scripted):
         schedule_metric = "score"
 
@@ -305,7 +307,7 @@ def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> No
             weft.run(Named(1), cluster="inprocess", run_dir=tmp_path / "refused")
 
 
-def test_the_command_line(tmp_path: Path) -> None:
+def test_cli_reports_and_exports_the_best_checkpoint(tmp_path: Path) -> None:
     def said(line: str) -> str:
         done = CliRunner().invoke(app, line.replace("RUN", str(tmp_path)).split())
         assert done.exit_code == 0, done.output

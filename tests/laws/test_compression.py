@@ -27,12 +27,12 @@ from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
 
 STEPS = 12
-#: these leave nothing out, at full rate or full rank
+#: Codecs at full rate or full rank.
 LOSSLESS = ["topk:1:full", "randomk:1", "blocks:1", "powersgd:64"]
 BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5", "powersgd:2"]
 
 
-# -- where nothing is left out
+# -- lossless compression
 
 
 @pytest.mark.smoke
@@ -40,14 +40,16 @@ BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5",
 @pytest.mark.parametrize(
     ("compress", "workers", "island"), rest_full([("topk:1:full", 3, 1), ("powersgd:64", 4, 2), ("randomk:1", 4, 2)])
 )
-def test_at_full_rate_meetings_are_their_definition(tmp_path: Path, compress: str, workers: int, island: int) -> None:
+def test_local_sgd_with_lossless_compression_equals_the_reference(
+    tmp_path: Path, compress: str, workers: int, island: int
+) -> None:
     truth = train_apart(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
     pattern = LocalSGD(every=4, island=island, compress=compress)
     assert distance(train(tmp_path, Odd(), workers, pattern=pattern, batch=17, steps=STEPS), truth) <= EQUAL
 
 
 class Cycled(Regression):
-    """Under a schedule, by name, of the rate and, but for the first, of the momentum too."""
+    """Uses the named learning-rate schedule. Some of the schedules also set the momentum."""
 
     def __init__(self, schedule: str, optimizer: str = "sgd") -> None:
         super().__init__(optimizer)
@@ -71,7 +73,7 @@ class Cycled(Regression):
 
 
 class Late(lr_scheduler.LambdaLR):
-    """It sets the momentum once the optimizer has stepped: no schedule that is stepped alone shows it."""
+    """Sets the momentum only after the first optimizer step, so a dry run of the schedule does not reveal it."""
 
     def step(self, epoch: int | None = None) -> None:
         super().step(epoch)
@@ -79,7 +81,7 @@ class Late(lr_scheduler.LambdaLR):
             self.optimizer.param_groups[0]["betas"] = (0.9, 0.999)
 
 
-ALL_SENT = "topk:0.999999:full"  # of so few values all; the momentum is taken before it, as before a smaller ratio
+ALL_SENT = "topk:0.999999:full"  # sends all elements of small tensors, but applies momentum before compression
 
 
 @pytest.mark.smoke
@@ -97,9 +99,7 @@ ALL_SENT = "topk:0.999999:full"  # of so few values all; the momentum is taken b
         keep=2,
     ),
 )
-def test_momentum_is_applied_once_whatever_the_schedule(
-    tmp_path: Path, schedule: str, taken: bool, compress: str
-) -> None:
+def test_momentum_is_applied_once_with_any_schedule(tmp_path: Path, schedule: str, taken: bool, compress: str) -> None:
     truth = train_plainly(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
     pattern = AllReduce(compress=compress)
     got = train(tmp_path, Cycled(schedule), 2, pattern=pattern, batch=24, steps=STEPS)
@@ -111,7 +111,7 @@ def test_momentum_is_applied_once_whatever_the_schedule(
 
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
-def test_a_momentum_that_comes_back_all_the_same_ends_the_run(tmp_path: Path) -> None:
+def test_run_fails_if_the_task_restores_the_optimizer_momentum(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="AdamW before compression.*The task set it back to 0.9"):
         train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=ALL_SENT), batch=24, steps=STEPS)
 
@@ -128,7 +128,7 @@ def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compr
     assert noted == (compress != "topk:1:full")
 
 
-# -- where something is
+# -- lossy compression
 
 
 @pytest.mark.full
@@ -145,7 +145,7 @@ def test_every_codec_changes_the_result_and_still_learns(tmp_path: Path, compres
 
 
 class Unused(Regression):
-    """Its second branch is used in every fourth step only, by nobody in the others."""
+    """The second branch is used only in every fourth step."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -161,8 +161,8 @@ class Unused(Regression):
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-def test_what_comes_for_a_parameter_that_nobody_used_is_not_lost(tmp_path: Path) -> None:
-    """Its gradient waits in the residual; in a step without it, what is sent of it must come back."""
+def test_residual_of_an_unused_parameter_is_not_lost(tmp_path: Path) -> None:
+    """Values that are sent in a step that does not use the parameter must return to the residual."""
     held: list[Any] = []
 
     class Watched(compressed_buffers.CompressedBuffers):
@@ -193,7 +193,7 @@ def test_what_comes_for_a_parameter_that_nobody_used_is_not_lost(tmp_path: Path)
 
 
 class Scaled(Regression):
-    """Its loss times a number, in which Adam's steps do not change."""
+    """Scales the loss by a constant, to which Adam is invariant."""
 
     def __init__(self, scale: float, strange: bool = False) -> None:
         self.scale, self.strange = scale, strange
@@ -211,7 +211,7 @@ class Scaled(Regression):
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", ["topk:0.1", "dgc:0.1", "int8", "bf16"])
-def test_the_size_of_gradients_does_not_matter(tmp_path: Path, compress: str) -> None:
+def test_compression_is_invariant_to_the_gradient_scale(tmp_path: Path, compress: str) -> None:
     pattern = AllReduce(compress=compress)
     runs = [
         train(tmp_path, Scaled(scale), 2, pattern=pattern, run_dir=tmp_path / f"{scale}", dtype="float32")
@@ -225,7 +225,9 @@ def test_the_size_of_gradients_does_not_matter(tmp_path: Path, compress: str) ->
 @pytest.mark.parametrize(
     ("strange", "says"), [(False, "compress=fp16 overflows above 65504. Use bf16 or int8"), (True, "Look for sqrt")]
 )
-def test_an_overflow_on_the_wire_is_told_from_one_in_the_task(tmp_path: Path, strange: bool, says: str) -> None:
+def test_codec_overflow_is_distinguished_from_a_non_finite_task_gradient(
+    tmp_path: Path, strange: bool, says: str
+) -> None:
     with pytest.raises(MemberFailed, match=says):
         train(tmp_path, Scaled(1.0 if strange else 1e7, strange), 2, pattern=AllReduce(compress="fp16"))
 
@@ -235,8 +237,8 @@ def test_an_overflow_on_the_wire_is_told_from_one_in_the_task(tmp_path: Path, st
 
 @pytest.mark.full
 @pytest.mark.parametrize(("before", "after"), [(3, 2), (3, 1), (1, 3)])
-def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, after: int) -> None:
-    """The momentum is the codec's where there is somebody to send to, and else the optimizer's."""
+def test_compressed_run_resumes_with_another_world_size(tmp_path: Path, before: int, after: int) -> None:
+    """The codec applies the momentum if there are several workers, and the optimizer does otherwise."""
     pattern = AllReduce(compress="topk:0.01")
     settings: dict[str, Any] = {
         "cluster": "inprocess",
@@ -256,7 +258,7 @@ def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, a
     assert group["momentum"] == (0.9 if after == 1 else 0.0)
 
 
-def test_what_was_left_is_shared_out_whole() -> None:
+def test_redistributing_residuals_preserves_their_sum() -> None:
     states = [{"0": {"residual": {"w": torch.full((2,), float(r))}}} for r in range(3)]
     shared = compressed_buffers.divide_evenly(states, 2)
     assert torch.equal(2 * shared["0"]["residual"]["w"], torch.full((2,), 3.0))
@@ -270,8 +272,10 @@ def test_what_was_left_is_shared_out_whole() -> None:
     ("compress", "clip_norm", "copies"),
     [("topk:0.1", None, 2), ("topk:0.1", 1.0, 1), ("int8", None, 1), ("bf16", None, 0)],
 )
-def test_the_plan_counts_what_is_kept(tmp_path: Path, compress: str, clip_norm: float | None, copies: int) -> None:
-    """The residual and the momentum of the large tensors: the flat's own, by its buffers."""
+def test_plan_predicts_error_feedback_memory(
+    tmp_path: Path, compress: str, clip_norm: float | None, copies: int
+) -> None:
+    """The residual and the momentum each have the size of the flat buffer of compressed tensors."""
     held: list[Any] = []
 
     class Watched(compressed_buffers.CompressedBuffers):
@@ -290,7 +294,7 @@ def test_the_plan_counts_what_is_kept(tmp_path: Path, compress: str, clip_norm: 
 
 
 @pytest.mark.full
-def test_the_plan_says_where_there_is_nothing_to_compress(tmp_path: Path) -> None:
+def test_plan_notes_when_there_is_nothing_to_compress(tmp_path: Path) -> None:
     weft.run(Regression(), AllReduce(compress="int8"), "inprocess", workers=2, steps=2, run_dir=tmp_path / "small")
     assert "no tensor of this model is large enough" in (tmp_path / "small" / "plan.json").read_text()
     weft.run("digits-mlp", AllReduce(compress="int8"), "inprocess", workers=1, steps=2, run_dir=tmp_path / "alone")
@@ -307,14 +311,14 @@ def test_the_plan_says_where_there_is_nothing_to_compress(tmp_path: Path) -> Non
         (LocalSGD, "topk:0.5", True),
     ],
 )
-def test_the_plan_says_where_nothing_is_saved(compress: str, saves: bool, pattern: Any) -> None:
+def test_plan_notes_when_compression_saves_no_bytes(compress: str, saves: bool, pattern: Any) -> None:
     task, made = DigitsMLP(), pattern(compress=compress)
     config = Config(task=TaskRef("none"), pattern=made.name, workers=2, batch=24, steps=40)
     notes = made.notes(preflight(task, made, config), config)
     assert any("Remove it, or compress more strongly" in note for note in notes) != saves
 
 
-# -- refusals
+# -- invalid options
 
 
 class By(Regression):
@@ -363,7 +367,7 @@ DGC = {"compress": "dgc:0.1"}
         (Regression(), "allreduce", {"compress": "topk"}, ConfigError, "Use topk:RATIO"),
     ],
 )
-def test_what_would_lose_the_guarantee_is_refused(
+def test_incompatible_compression_is_rejected(
     tmp_path: Path, task: weft.Task, pattern: str, options: dict[str, Any], kind: type, says: str
 ) -> None:
     with pytest.raises(kind, match=says):

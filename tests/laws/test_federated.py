@@ -1,4 +1,4 @@
-"""Federated learning is what the papers' algorithms say, whoever plays the clients."""
+"""Federated algorithms match their papers, regardless of which worker simulates which client."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def federated(
 
 
 def order_of(own: np.ndarray, client: int, number: int, turn: int) -> np.ndarray:
-    """In which a client goes through its examples."""
+    """Return the order in which a client visits its examples."""
     return shuffled(own, np.full(len(own), (number << ROUND_BITS) + client), 3, "order", turn)
 
 
 def metrics_of(folder: Path) -> dict[str, float]:
-    """Of its last evaluation."""
+    """Return the metrics of the run's last evaluation."""
     return [e.values for e in read_events(folder / "run" / "events.jsonl") if e.kind == "eval"][-1]
 
 
@@ -72,7 +72,7 @@ def by_the_papers(
     partition: str = "random",
     drawn: Sequence[Round] = (),
 ) -> dict[str, Tensor]:
-    """Each client by itself, in lists of tensors, with the draws that a run of seed 3 makes."""
+    """Train the clients sequentially as the papers describe, with the random samples of a run with seed 3."""
     seed(key_int(3, "data"))
     train, _ = task.data()
     seed(key_int(3, "init"))
@@ -80,7 +80,7 @@ def by_the_papers(
     params = list(model.parameters())
     rates = task.optimizer(params)
     schedule = task.schedule(rates, ROUNDS)
-    rates.step()  # of nothing
+    rates.step()  # a no-op, because there are no gradients yet
     owned = parse(partition).split(len(train), CLIENTS, 3)
     c, of, h = [torch.zeros_like(p) for p in params], {}, [torch.zeros_like(p) for p in params]
     mean, square = [torch.zeros_like(p) for p in params], [torch.full_like(p, server.tau**2) for p in params]
@@ -154,11 +154,11 @@ def by_the_papers(
     return dict(model.state_dict())
 
 
-# -- limits
+# -- limiting cases
 
 
 class WithSpare(Regression):
-    """One of its parameters is used by no loss: an optimizer that decays weights leaves it alone, as it has no gradient."""
+    """Has an unused parameter. It gets no gradient, so weight decay must not change it."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -170,7 +170,7 @@ class WithSpare(Regression):
 
 
 @pytest.mark.full
-def test_what_no_loss_uses_is_not_stepped(tmp_path: Path) -> None:
+def test_unused_parameter_is_not_updated(tmp_path: Path) -> None:
     truth = train_plainly(WithSpare("plain"), steps=ROUNDS, batch=211, run_seed=3)
     assert truth["spare"].tolist() == [1.0] * 3
     got = federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), task=WithSpare("plain"), batch=211)
@@ -217,7 +217,7 @@ def test_equals_the_paper(tmp_path: Path, name: str, workers: int, stack: Any) -
 
 
 class Fused(Regression):
-    """torch's fused steps go through memory as it lies."""
+    """Uses fused optimizers, which assume that parameters and gradients have the same strides."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         if self.kind == "adamw":
@@ -227,8 +227,8 @@ class Fused(Regression):
 
 @pytest.mark.full
 @pytest.mark.parametrize("task", [Fused("sgd"), Fused("adamw"), Digits()], ids=["sgd", "adamw", "digits"])
-def test_side_by_side_is_as_one_by_one_with_any_kernel(tmp_path: Path, task: weft.Task) -> None:
-    """``digits`` as it is, convolutions and all."""
+def test_stacked_clients_equal_sequential_ones_with_any_kernel(tmp_path: Path, task: weft.Task) -> None:
+    """``digits`` covers convolutions."""
     found = [
         federated(tmp_path / stack, Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, stack=stack), task=task)
         for stack in ("on", "off")
@@ -237,7 +237,7 @@ def test_side_by_side_is_as_one_by_one_with_any_kernel(tmp_path: Path, task: wef
 
 
 class Offsets(Regression):
-    """Three parameters whose gradients are equal numbers, each corrected by itself."""
+    """Three parameters have equal gradients, and each must be corrected separately."""
 
     def model(self) -> nn.Module:
         return Offset()
@@ -266,8 +266,8 @@ def test_parameters_with_equal_gradients_are_corrected_once_each(
 
 
 @pytest.mark.full
-def test_momentum_of_clients_is_gone_after_a_round_and_counts_in_fednova(tmp_path: Path) -> None:
-    """With clients that make equally many steps nothing is normalised."""
+def test_client_momentum_resets_each_round_and_enters_fednova_normalization(tmp_path: Path) -> None:
+    """Normalization has no effect if all clients take the same number of steps."""
     plain, nova = (Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=4, normalise=n) for n in (False, True))
     got = [federated(tmp_path / str(k), each, task=Regression()) for k, each in enumerate((plain, nova))]
     assert distance(*got) <= EQUAL
@@ -283,8 +283,8 @@ def test_momentum_of_clients_is_gone_after_a_round_and_counts_in_fednova(tmp_pat
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("workers", "buffer", "stack"), rest_full([(2, 2, "off"), (1, 0, "off"), (1, 2, "on")]))
-def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, stack: Any) -> None:
-    """Also late, if rounds do not wait; also after a resume, which goes on at the same hour."""
+def test_rounds_aggregate_the_clients_that_report(tmp_path: Path, workers: int, buffer: int, stack: Any) -> None:
+    """Buffered rounds include stale updates. A resumed run continues at the same simulated time."""
     devices = Devices("phones", example_s=0.1, mbit=1.0, spread=1.0, leaves=0.2, over=1.5)
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=3, devices=devices, buffer=buffer, stack=stack)
     whole = federated(tmp_path / "whole", pattern)
@@ -307,7 +307,7 @@ def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("partial", "stack"), rest_full([(True, "off"), (False, "off"), (True, "on")]))
-def test_stragglers_are_dropped_or_count_with_what_they_have_done(tmp_path: Path, partial: bool, stack: Any) -> None:
+def test_stragglers_are_dropped_or_contribute_partial_updates(tmp_path: Path, partial: bool, stack: Any) -> None:
     pattern = Federated(
         clients=CLIENTS, rounds=ROUNDS, local_epochs=3, sample=4, stragglers=0.5, partial=partial, stack=stack
     )
@@ -322,7 +322,7 @@ def test_stragglers_are_dropped_or_count_with_what_they_have_done(tmp_path: Path
 
 
 class Wide(Regression):
-    """With a layer that is large enough to be compressed."""
+    """Has a layer that is large enough to compress."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 256), nn.Tanh(), nn.Linear(256, 1))
@@ -330,7 +330,7 @@ class Wide(Regression):
 
 @pytest.mark.full
 @pytest.mark.parametrize("stack", rest_full(["off", "on"]))
-def test_all_values_are_no_compression(tmp_path: Path, stack: Any) -> None:
+def test_full_rate_compression_equals_no_compression(tmp_path: Path, stack: Any) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, stack=stack)
     whole = federated(tmp_path / "whole", pattern, task=Wide("plain"))
     all_sent = federated(tmp_path, dataclasses.replace(pattern, compress="topk:1:full"), task=Wide("plain"))
@@ -339,8 +339,8 @@ def test_all_values_are_no_compression(tmp_path: Path, stack: Any) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", [{"compress": "topk:0.05"}, {"compress_values": "int8"}])
-def test_what_is_left_out_comes_later(tmp_path: Path, how: dict[str, Any]) -> None:
-    """Many rounds end near where whole ones do; whoever plays the clients, also after a resume."""
+def test_compressed_run_converges_and_resumes_with_another_world_size(tmp_path: Path, how: dict[str, Any]) -> None:
+    """After many rounds, the loss is close to that of an uncompressed run."""
     pattern = Federated(clients=CLIENTS, rounds=60, sample=4, **how)
     whole = federated(tmp_path / "whole", Federated(clients=CLIENTS, rounds=60, sample=4), task=Wide("plain"))
     found = federated(tmp_path / "one", pattern, task=Wide("plain"))
@@ -368,19 +368,19 @@ def test_each_client_keeps_its_own_residual() -> None:
     assert torch.equal(first + second, update)
 
 
-def test_what_stays_with_clients_is_no_part_of_what_is_left_out(tmp_path: Path) -> None:
-    """With a head that stays, a tenth of the rest is sent, and not a tenth of all."""
+def test_compression_ratio_excludes_personal_parameters(tmp_path: Path) -> None:
+    """With a personal head, a client sends a tenth of the shared parameters, not of all parameters."""
     params = {n: nn.Parameter(torch.randn(100, k)) for n, k in {"trunk": 100, "head": 900}.items()}
     ways = [torch.randn(100, 100), torch.zeros(100, 900)]
     ClientCompression(params, parse_codec("topk:0.1"), ["head"], seed=0, feedback=True).transmit(ways, 0, client=3)
     assert int((ways[0] != 0).sum()) == 1000
 
 
-# -- clients that lie
+# -- Byzantine clients
 
 
 class Lying(Regression):
-    """Client 2's targets are wrong, and client 5's examples are no numbers."""
+    """Client 2 has wrong targets, and client 5 has a NaN example."""
 
     def data(self) -> tuple[Any, Any]:
         train, test = super().data()
@@ -394,7 +394,7 @@ AMONG_LIARS: dict[str, Any] = {"partition": "contiguous", "batch": 8}
 
 @pytest.fixture(scope="module")
 def honest_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """After 30 rounds of the plain mean, which liars would move."""
+    """Return the loss after 30 rounds of FedAvg on clean data, and check that poisoned data raises it."""
     folder, pattern = tmp_path_factory.mktemp("honest"), Federated(clients=CLIENTS, rounds=30)
     federated(folder, pattern, **AMONG_LIARS)
     federated(folder / "lying", pattern, task=Lying("plain"), **AMONG_LIARS)
@@ -408,8 +408,10 @@ def honest_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     ("rule", "workers", "stack"),
     [*((rule, 2, "off") for rule in Combine.presets if rule != "mean"), ("median", 1, "on")],
 )
-def test_liars_do_not_move_the_model(tmp_path: Path, honest_loss: float, rule: str, workers: int, stack: Any) -> None:
-    """Round 1 is what the rule makes of the others' ways; after 30 rounds the loss is that of honest clients."""
+def test_robust_aggregation_tolerates_byzantine_clients(
+    tmp_path: Path, honest_loss: float, rule: str, workers: int, stack: Any
+) -> None:
+    """After 30 rounds, the loss is close to that of a run with only honest clients."""
     pattern = Federated(clients=CLIENTS, rounds=30, combine=Combine.presets[rule], stack=stack)
     federated(tmp_path, pattern, workers, Lying("plain"), **AMONG_LIARS)
     assert metrics_of(tmp_path)["loss"] < 1.5 * honest_loss + 0.05
@@ -417,7 +419,7 @@ def test_liars_do_not_move_the_model(tmp_path: Path, honest_loss: float, rule: s
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("workers", [3])
-def test_all_trimmed_but_the_middle_is_the_median(tmp_path: Path, workers: int) -> None:
+def test_maximally_trimmed_mean_equals_the_median(tmp_path: Path, workers: int) -> None:
     ways = (Combine("trimmed", f=3), Combine("median"))
     one, other = (
         federated(tmp_path / way.rule, Federated(clients=CLIENTS, rounds=ROUNDS, combine=way), workers) for way in ways
@@ -425,11 +427,11 @@ def test_all_trimmed_but_the_middle_is_the_median(tmp_path: Path, workers: int) 
     assert distance(one, other) <= EQUAL
 
 
-# -- what clients have for themselves
+# -- personalization
 
 
 def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) -> float:
-    """Held-out loss of clients, each with its own model, trained in plain loops (seed 3)."""
+    """Return the validation loss of the clients' personal models, trained in plain loops with seed 3."""
     seed(key_int(3, "data"))
     train, test = task.data()
     seed(key_int(3, "init"))
@@ -460,7 +462,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
         return y
 
     x = [p.detach().clone() for p in params]
-    optimizer.step()  # of nothing
+    optimizer.step()  # a no-op, because there are no gradients yet
     for number in range(ROUNDS):
         drawn = draw_clients(Federated(sample=sample), 3, number, CLIENTS)
         came_to = {}
@@ -498,7 +500,7 @@ PERSONAL = {"tune": Personal("tune", epochs=2), "head": Personal("head"), "ditto
     ("rule", "workers", "stack"),
     rest_full([*((rule, 1, "off") for rule in PERSONAL), *((rule, 2, "on") for rule in PERSONAL)], keep=3),
 )
-def test_personal_models_are_what_the_papers_say(tmp_path: Path, rule: str, workers: int, stack: Any) -> None:
+def test_personal_models_equal_the_papers(tmp_path: Path, rule: str, workers: int, stack: Any) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=PERSONAL[rule], stack=stack)
     federated(tmp_path, pattern, workers)
     metrics = metrics_of(tmp_path)
@@ -508,7 +510,7 @@ def test_personal_models_are_what_the_papers_say(tmp_path: Path, rule: str, work
 
 @pytest.mark.full
 @pytest.mark.parametrize("rule", ["tune", "norms", "head", "ditto"])
-def test_judging_clients_changes_nothing_and_their_models_go_on(tmp_path: Path, rule: str) -> None:
+def test_personal_models_are_unaffected_by_evaluation_and_resume(tmp_path: Path, rule: str) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=Personal.presets[rule])
     whole = federated(tmp_path / "whole", pattern, task=Normed("plain"))
     faults = [raise_error(rank, step=5) for rank in range(2)]
@@ -519,7 +521,7 @@ def test_judging_clients_changes_nothing_and_their_models_go_on(tmp_path: Path, 
     assert metrics_of(tmp_path) == pytest.approx(metrics_of(tmp_path / "whole"), rel=1e-9)
 
 
-# -- who plays them
+# -- assignment of clients to workers
 
 
 class Normed(Regression):
@@ -530,7 +532,7 @@ class Normed(Regression):
 
 
 class Drawing(Dataset):
-    """Each example is drawn anew each time."""
+    """Adds fresh noise on every access."""
 
     def __init__(self, plain: Any) -> None:
         self.plain = plain
@@ -550,7 +552,7 @@ class Augmented(Regression):
 
 
 class Counting(torch.optim.SGD):
-    """Keeps a number where its options are."""
+    """Keeps a step counter in its parameter groups."""
 
     def step(self, closure: Any = None) -> Any:
         for group in self.param_groups:
@@ -569,7 +571,7 @@ class Counted(Regression):
 
 @pytest.mark.full
 @pytest.mark.parametrize("task", [Augmented("plain"), Counted()], ids=["augmented", "counted"])
-def test_nothing_goes_from_client_to_client(tmp_path: Path, task: weft.Task) -> None:
+def test_no_state_leaks_between_clients(tmp_path: Path, task: weft.Task) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=3)
     alone, two = (federated(tmp_path / str(n), pattern, n, task) for n in (1, 2))
     assert distance(two, alone) <= EQUAL
@@ -579,18 +581,18 @@ def test_nothing_goes_from_client_to_client(tmp_path: Path, task: weft.Task) -> 
 
 @pytest.mark.full
 @pytest.mark.parametrize("control", [False, True])
-def test_numbers_do_not_depend_on_the_workers(tmp_path: Path, control: bool) -> None:
+def test_result_does_not_depend_on_the_world_size(tmp_path: Path, control: bool) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=control, server=Server.presets["momentum"])
     alone, *others = (federated(tmp_path / str(n), pattern, n, Normed("plain")) for n in (1, 2, 4))
     assert all(distance(other, alone) <= EQUAL for other in others)
 
 
-# -- going on
+# -- resume
 
 
 @pytest.mark.full
 def test_resume_with_fewer_workers_equals_the_uninterrupted_run(tmp_path: Path) -> None:
-    """With the control variates of each client, and the server's momentum."""
+    """The checkpoint includes each client's control variate and the server's momentum."""
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=True, server=Server.presets["adam"])
     whole = federated(tmp_path / "whole", pattern)
     faults = [raise_error(rank, step=5) for rank in range(3)]
@@ -601,7 +603,7 @@ def test_resume_with_fewer_workers_equals_the_uninterrupted_run(tmp_path: Path) 
 
 
 @pytest.mark.full
-def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
+def test_resume_applies_a_new_server_learning_rate(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, server=Server.presets["adam"])
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
@@ -611,7 +613,7 @@ def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
+def test_changing_the_clients_drops_control_variates(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, control=True)
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
@@ -621,8 +623,8 @@ def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
-    """Ditto keeps a whole model, FedPer a head."""
+def test_changing_the_personalization_rule_drops_personal_parameters(tmp_path: Path) -> None:
+    """Ditto keeps a full model per client, and FedPer only a head."""
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, personal=Personal("ditto"))
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
@@ -632,7 +634,7 @@ def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
+def test_resume_rejects_fewer_rounds_than_completed(tmp_path: Path) -> None:
     faults = [raise_error(0, step=5)]
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=faults)
@@ -642,8 +644,8 @@ def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_is_told_of_rounds_is_of_all_of_them(tmp_path: Path) -> None:
-    """Also of those before a resume that draws other numbers of clients."""
+def test_round_statistics_include_rounds_before_a_resume(tmp_path: Path) -> None:
+    """The resumed run samples a different number of clients."""
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"sample": 2})
@@ -652,19 +654,19 @@ def test_what_is_told_of_rounds_is_of_all_of_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_clients_may_have_two_labels_each(tmp_path: Path) -> None:
+def test_pathological_partition_trains(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=20, rounds=2), task=DigitsMLP(), partition="pathological:2")
 
 
 @pytest.mark.full
-def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
-    """211 examples dealt to five: 42 and 43 each, in batches of 14 and of 21."""
+def test_batchnorm_never_gets_a_single_example(tmp_path: Path) -> None:
+    """Five clients have 42 or 43 examples each, so batches of 14 and of 21 can leave one over."""
     for batch in (14, 21):
         federated(tmp_path / str(batch), Federated(clients=5, rounds=2), task=Normed("plain"), batch=batch)
 
 
 @pytest.mark.full
-def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
+def test_export_rejects_a_model_with_personal_heads(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
     with pytest.raises(
         Incompatible, match="does not produce a complete model: personal=head keeps some layers on each client"
@@ -672,7 +674,7 @@ def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path)
         weft.export(tmp_path / "run")
 
 
-def test_rounds_are_no_steps(tmp_path: Path) -> None:
+def test_federated_checkpoint_cannot_resume_under_allreduce(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=2), save_every=1)
     (tmp_path / "run" / "result.json").unlink()
     with pytest.raises(
@@ -701,7 +703,7 @@ class Forgotten(Owned):
 
 
 @pytest.mark.full
-def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
+def test_task_can_assign_examples_to_clients(tmp_path: Path) -> None:
     got = federated(tmp_path / "own", Federated(rounds=2), task=Owned("plain"), batch=211)
     assert distance(got, train_plainly(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
     with pytest.raises(ConfigError, match="sample=6 exceeds the task's 5 clients"):
@@ -717,13 +719,13 @@ def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
         ({}, {"partition": "power-law"}, 10, "by --partition power-law"),
     ],
 )
-def test_without_a_word_there_are_some_clients(
+def test_default_number_of_clients(
     tmp_path: Path, options: dict[str, Any], settings: dict[str, Any], clients: int, how: str
 ) -> None:
     folder = RunFolder(tmp_path / "run")
     given = {"pattern": "federated", "cluster": "inprocess", "run_dir": folder.path, "seed": 3} | settings
     open_ = weft.run(Regression("plain"), pattern_options={"rounds": 2, **options}, **given)
-    assert folder.config().pattern_options["clients"] == clients  # a resume deals them alike
+    assert folder.config().pattern_options["clients"] == clients  # so that a resume uses the same partition
     plan = json.loads((folder.path / "plan.json").read_text())
     assert any(f"split among {clients} clients {how}. Use -o clients=N" in note for note in plan["notes"])
     assert plan["epochs"] == pytest.approx(2), "in each round every client goes through its examples once"
@@ -769,7 +771,9 @@ def test_without_a_word_there_are_some_clients(
         ),
     ],
 )
-def test_refused(tmp_path: Path, options: dict[str, Any], settings: dict[str, Any], error: type, says: str) -> None:
+def test_incompatible_settings_are_rejected(
+    tmp_path: Path, options: dict[str, Any], settings: dict[str, Any], error: type, says: str
+) -> None:
     task, workers = settings.pop("task", Regression("plain")), settings.pop("workers", 1)
     with pytest.raises(error, match=says):
         train(tmp_path, task, workers, pattern=Federated(**options), batch=BATCH, **{"steps": None} | settings)
@@ -801,13 +805,13 @@ def test_refused(tmp_path: Path, options: dict[str, Any], settings: dict[str, An
         ({"stragglers": 0.5, "devices": "phones"}, "determine which clients are slow"),
     ],
 )
-def test_options_that_cannot_be(options: dict[str, Any], says: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         Federated(**options)
 
 
 class Rare(Regression):
-    """One example counts for more among those of its batch: the mean of examples' losses is another."""
+    """One example has a larger weight, so its batch's loss is not the mean of the per-example losses."""
 
     def data(self) -> Any:
         train, test = super().data()
@@ -821,13 +825,13 @@ class Rare(Regression):
 
 
 @pytest.mark.full
-def test_a_loss_that_is_no_mean_after_all_is_found_out(tmp_path: Path) -> None:
+def test_stacking_detects_a_loss_that_is_not_a_per_example_mean(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="Use -o stack=off"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=2, stack="on"), task=Rare("plain"))
 
 
 class Breaks(Regression):
-    """One client's examples are no numbers after a while."""
+    """Client 2 has two non-finite examples."""
 
     def data(self) -> Any:
         train, test = super().data()
@@ -836,7 +840,7 @@ class Breaks(Regression):
 
 
 @pytest.mark.smoke
-def test_a_client_that_comes_to_no_numbers_is_left_out(tmp_path: Path) -> None:
+def test_non_finite_client_update_is_dropped(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=2, sample=CLIENTS)
     got = federated(tmp_path, pattern, task=Breaks("plain"), partition="contiguous")
     assert all(t.isfinite().all() for t in got.values())

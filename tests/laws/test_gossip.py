@@ -31,7 +31,7 @@ from weft.testing import raise_error
 
 @settings(max_examples=60, deadline=None)
 @given(peers=st.integers(2, 40), most=st.integers(1, 5))
-def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most: int) -> None:
+def test_base_graph_reaches_exact_consensus_with_bounded_degree(peers: int, most: int) -> None:
     graph = make_graph(f"base:{most}", peers)
     values = np.random.default_rng(0).normal(size=peers)
     mixed = values
@@ -45,7 +45,7 @@ def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most
 
 @pytest.mark.parametrize("name", sorted(KINDS))
 @pytest.mark.parametrize("peers", [2, 6, 16])
-def test_all_come_to_the_mean_of_all(name: str, peers: int) -> None:
+def test_every_graph_converges_to_the_global_mean(name: str, peers: int) -> None:
     text = f"{name}:2" if name == "regular" else name
     if name == "torus" and peers in (2, 3):
         with pytest.raises(ConfigError, match="Use graph=ring"):
@@ -65,7 +65,7 @@ def test_all_come_to_the_mean_of_all(name: str, peers: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["ring", "one-peer", "base", "random"])
-def test_what_one_peer_says_all_have_heard_after_so_many_rounds(name: str) -> None:
+def test_rounds_to_spread_is_the_worst_case_broadcast_time(name: str) -> None:
     graph = make_graph(name, 11)
     latest = 0
     for begin in range(len(graph.rounds)):
@@ -104,7 +104,7 @@ def test_edges_from_a_file(tmp_path: Path) -> None:
         (None, "cannot be read"),
     ],
 )
-def test_files_that_are_no_graph(tmp_path: Path, text: str | None, cause: str) -> None:
+def test_invalid_graph_files_are_rejected(tmp_path: Path, text: str | None, cause: str) -> None:
     path = tmp_path / "edges.txt"
     if text is not None:
         path.write_text(text)
@@ -130,7 +130,7 @@ def test_files_that_are_no_graph(tmp_path: Path, text: str | None, cause: str) -
         ({"pull": 0.5}, "pull=0.5 has no effect without compression"),
     ],
 )
-def test_options_that_no_run_can_have(options: dict[str, Any], cause: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, Any], cause: str) -> None:
     with pytest.raises((ConfigError, Incompatible), match=cause):
         Gossip(**options)
 
@@ -152,19 +152,19 @@ def test_options_are_validated_with_one_worker(
         weft.run(Regression(), "gossip", "inprocess", pattern_options=options, run_dir=tmp_path / "run")
 
 
-def test_one_way_edges_go_with_push_sum_alone(tmp_path: Path) -> None:
+def test_directed_edges_require_push_sum(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
     with pytest.raises(Incompatible, match="Use -o rule=push-sum"):
         train(tmp_path, Regression(), 3, Gossip(graph=f"file:{path}"))
 
 
-def test_neighbours_that_change_are_told_whole_models(tmp_path: Path) -> None:
+def test_compression_requires_a_static_graph(tmp_path: Path) -> None:
     with pytest.raises(Incompatible, match="Use -o graph=exponential"):
         train(tmp_path, Regression(), 3, Gossip(graph="base", compress="int8"))
 
 
-# -- the rules
+# -- mixing rules
 
 
 @pytest.mark.smoke
@@ -182,7 +182,9 @@ def test_neighbours_that_change_are_told_whole_models(tmp_path: Path) -> None:
         keep=3,
     ),
 )
-def test_is_its_definition(tmp_path: Path, rule: Any, graph: str, workers: int, every: int, optimizer: str) -> None:
+def test_mixing_rule_equals_the_reference(
+    tmp_path: Path, rule: Any, graph: str, workers: int, every: int, optimizer: str
+) -> None:
     models = train_peers(Regression(optimizer), make_graph(graph, workers, 3), rule, every=every)
     pattern = Gossip(graph=graph, rule=rule, every=every)
     got = train(tmp_path, Regression(optimizer), workers, pattern, eval_every=4)
@@ -195,7 +197,7 @@ def test_is_its_definition(tmp_path: Path, rule: Any, graph: str, workers: int, 
 
 
 @pytest.mark.smoke
-def test_push_sum_along_one_way_edges_counts_all_peers_alike(tmp_path: Path) -> None:
+def test_push_sum_on_a_directed_graph_weights_peers_equally(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
     text, rounds = f"file:{path}", 14
@@ -217,14 +219,14 @@ def test_evaluations_and_saves_change_nothing(tmp_path: Path) -> None:
     assert all(0 < each < 0.5 for each in told)
 
 
-# -- few bytes
+# -- reduced communication
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("outer", rest_full(["diloco", "average"]))
-def test_all_with_all_every_few_steps_is_local_sgd(tmp_path: Path, outer: str) -> None:
+def test_periodic_mixing_on_a_complete_graph_equals_local_sgd(tmp_path: Path, outer: str) -> None:
     options: dict[str, Any] = {"every": 4, "outer": weft.Outer.presets[outer]}
-    settings: dict[str, Any] = {"steps": 12, "batch": 12}  # within an epoch, and to the end of a period
+    settings: dict[str, Any] = {"steps": 12, "batch": 12}  # ends within the first epoch, after a full period
     gossip = train_under(
         tmp_path / "a", Regression("adamw"), 3, pattern=Gossip(graph="complete", **options), **settings
     )
@@ -235,7 +237,7 @@ def test_all_with_all_every_few_steps_is_local_sgd(tmp_path: Path, outer: str) -
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", ["topk:1:full", "randomk:1"])
-def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, compress: str) -> None:
+def test_lossless_compression_equals_no_compression(tmp_path: Path, compress: str) -> None:
     plain = train(tmp_path / "plain", Odd(), 5, Gossip(graph="ring"))
     got = train(tmp_path / "coded", Odd(), 5, Gossip(graph="ring", compress=compress))
     assert distance(got, plain) <= EQUAL
@@ -244,8 +246,8 @@ def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, com
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", rest_soak(["int8", "topk:0.1", "sign", "qsgd", "blocks:0.5"], keep=2))
-def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str) -> None:
-    """And on their mean."""
+def test_compressed_mixing_reaches_consensus_once_updates_stop(tmp_path: Path, compress: str) -> None:
+    """The mean of the models is preserved."""
 
     class Still(Regression):
         def optimizer(self, params: Any) -> Any:
@@ -269,11 +271,11 @@ def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str
     assert told[-1]["loss"] == pytest.approx(told[0]["loss"], rel=1e-3)
 
 
-# -- stop and go on
+# -- resume
 
 
 @pytest.mark.full
-def test_a_graph_from_a_file_is_found_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_finds_the_graph_file_from_another_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("chain.txt").write_text("0 1\n1 2\n")
     with pytest.raises(weft.MemberFailed):
@@ -283,7 +285,7 @@ def test_a_graph_from_a_file_is_found_from_another_folder(tmp_path: Path, monkey
     assert weft.resume(tmp_path / "run", task=Regression()).steps == STEPS
 
 
-def test_the_table_of_graphs_in_the_docs_holds() -> None:
+def test_graph_table_in_the_docs_is_correct() -> None:
     page = (Path(__file__).parents[2] / "docs" / "gossip.md").read_text()
     rows = [line.split("|") for line in page.splitlines() if line.startswith("| `") and line.count("|") == 5]
     rows = [row for row in rows if "," in row[4] and row[1].strip() != "`-o graph=`"]
@@ -298,7 +300,7 @@ def test_the_table_of_graphs_in_the_docs_holds() -> None:
     assert len(rows) == 8
 
 
-# -- liars
+# -- Byzantine peers
 
 
 LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
@@ -319,7 +321,7 @@ LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
         keep=3,
     ),
 )
-def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, pattern: Any, attack: str) -> None:
+def test_trimmed_mean_tolerates_two_attackers_among_nine(tmp_path: Path, pattern: Any, attack: str) -> None:
     def loss(name: str, combine: weft.Combine, **more: Any) -> float:
         how = pattern(combine=combine)
         return weft.run("digits-mlp", how, cluster="inprocess", run_dir=tmp_path / name, **LIARS, **more).loss
@@ -348,19 +350,19 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
         (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs at least 7 workers, but the run has 5"),
     ],
 )
-def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str, Any], cause: str) -> None:
+def test_invalid_attack_settings_are_rejected(tmp_path: Path, pattern: Any, more: dict[str, Any], cause: str) -> None:
     with pytest.raises(weft.WeftError, match=cause):
         weft.run(Regression(), pattern, workers=5, cluster="inprocess", run_dir=tmp_path / "run", **more)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
-def test_more_liars_than_the_rule_bears_are_told(tmp_path: Path, pattern: Any) -> None:
+def test_warns_about_more_attackers_than_the_rule_tolerates(tmp_path: Path, pattern: Any) -> None:
     with pytest.warns(UserWarning, match="attackers=2 is more than the 1 that"):
         train(tmp_path, Regression(), 5, pattern(combine=weft.Combine("trimmed", f=1)), attack="ipm", attackers=2)
 
 
-def test_a_model_that_is_not_finite_never_leaves_its_peer(tmp_path: Path) -> None:
+def test_non_finite_model_is_not_sent(tmp_path: Path) -> None:
     class Explodes(Regression):
         def schedule(self, optimizer: Any, total_steps: int) -> Any:
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float("inf") if step == 2 else 1.0)

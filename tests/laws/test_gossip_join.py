@@ -1,4 +1,4 @@
-"""Joining a run of `gossip` by any peer's address; who is refused hears why, and the others go on."""
+"""Joining a gossip run through any peer. A rejected peer gets the reason, and the run continues."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Rectified(Regression):
 
 
 class Damaging(Regression):
-    """In the process that trains it, one bit flips in what is broadcast."""
+    """Flips one bit of every broadcast in the process that trains this task."""
 
     def data(self) -> Any:
         broadcast = GroupLink.broadcast
@@ -64,7 +64,10 @@ Frozen.__name__ = Rectified.__name__ = Damaging.__name__ = "Regression"
 
 @contextlib.contextmanager
 def run_that_lacks_one(folder: Path, key: str) -> Iterator[tuple[str, str]]:
-    """Its address, and that of a peer that has joined it. Afterwards the last one joins through that peer, and all end with one model."""
+    """Start a run that waits for one more peer, and yield its address and that of a peer that has joined.
+
+    On exit, the last peer joins through that peer, and all must finish with the same model.
+    """
     said: queue.Queue[str] = queue.Queue()
     opened: Future[str] = Future()
     observer = Watcher(open=lambda event: opened.set_result(event.values["address"]))
@@ -88,7 +91,7 @@ def run_that_lacks_one(folder: Path, key: str) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.multiprocess
-def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(tmp_path: Path) -> None:
+def test_joining_through_any_peer_requires_matching_key_version_and_task(tmp_path: Path) -> None:
     key, other = tmp_path / "our swarm.key", tmp_path / "other.key"
     make_key(key)
     make_key(other)
@@ -108,7 +111,7 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
 
 
 @pytest.mark.multiprocess
-def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: Path) -> None:
+def test_peer_with_corrupt_state_or_different_model_or_data_is_rejected(tmp_path: Path) -> None:
     refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
         (Damaging, DamagedCheckpoint, "is damaged: its checksum is"),
         (OtherModel, Incompatible, "with a different model: 0.weight is float32"),
@@ -125,8 +128,8 @@ def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_a_key_file_is_found_from_where_one_joins(tmp_path: Path) -> None:
-    """The worker goes to the folder in which the run began."""
+def test_key_path_is_relative_to_the_joining_directory(tmp_path: Path) -> None:
+    """The worker later changes to the directory in which the run started."""
     make_key(tmp_path / "swarm.key")
     opened: Future[str] = Future()
     observer = Watcher(open=lambda event: opened.set_result(event.values["address"]))
@@ -153,7 +156,7 @@ def printed_by_signpost(join_at: str, pattern: str = "gossip", insecure: bool = 
     return "".join(said)
 
 
-def test_where_one_that_joined_listens() -> None:
+def test_listen_address_of_a_joined_peer() -> None:
     assert "weft join 127.0.0.1:" in printed_by_signpost("")
     assert "weft join 127.0.0.2:" in printed_by_signpost("127.0.0.2")
     assert f"weft join {platform.node()}:" in printed_by_signpost("0.0.0.0", insecure=True)

@@ -1,4 +1,4 @@
-"""Gossip where nobody waits (AD-PSGD), and over simulated links that lose messages and deliver late."""
+"""Asynchronous gossip (AD-PSGD), and gossip over simulated links that drop and delay messages."""
 
 from __future__ import annotations
 
@@ -35,13 +35,15 @@ from weft.testing import kill, slow_loading
     rest_full([{"graph": "ring", "every": 2}, {}, {"graph": "complete", "drop": 0.3, "delay": 0.001}]),
     ids=str,
 )
-def test_pairs_take_their_mean_in_whatever_order_they_come(
+def test_pairwise_averaging_equals_the_paper_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
 ) -> None:
-    """The run says in which order steps and exchanges came; numpy follows by the paper's rule. A mean of two takes place at once there, and the steps that
-    the first peer has made since its offer come after it."""
+    """Replay the run's order of steps and exchanges in NumPy.
+
+    In the paper, a pair averages atomically. The steps that the initiator took since its offer are applied afterward.
+    """
     models: dict[int, np.ndarray] = {}
-    delayed: dict[int, Any] = {}  # of each peer whose offer is open: its steps since then
+    delayed: dict[int, Any] = {}  # per peer with a pending offer, the sum of its updates since the offer
     counts = Counter[str]()
     step_optimizer, post, move = Peer.step_optimizer, PairAveraging._post, PairAveraging._move
 
@@ -70,7 +72,7 @@ def test_pairs_take_their_mean_in_whatever_order_they_come(
     def moving(self: PairAveraging, partner: int, way: Any, sign: float) -> None:
         move(self, partner, way, sign)
         own = self.link.rank
-        if partner > own:  # the answer has come
+        if partner > own:  # the answer has arrived
             models[own] = models[own] + delayed.pop(own)
             np.testing.assert_allclose(values(self.replica), models[own], atol=1e-12)
 
@@ -88,7 +90,7 @@ def test_pairs_take_their_mean_in_whatever_order_they_come(
 
 
 @pytest.mark.multiprocess
-def test_a_slow_peer_skips_what_the_others_would_wait_for(tmp_path: Path) -> None:
+def test_slow_peer_skips_steps_instead_of_blocking(tmp_path: Path) -> None:
     faults = [slow_loading(0, 0.3)]
     result = weft.run(
         "digits-mlp", Gossip(rule="adpsgd"), workers=3, steps=600, save_every=200, faults=faults, run_dir=tmp_path
@@ -101,7 +103,7 @@ def test_a_slow_peer_skips_what_the_others_would_wait_for(tmp_path: Path) -> Non
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"drop": 0.8, "graph": "ring"}], ids=str)
-def test_all_stop_at_one_step(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_all_peers_stop_at_the_same_step(tmp_path: Path, options: dict[str, Any]) -> None:
     stops = Watcher(saved=lambda event: os.kill(os.getpid(), signal.SIGINT))
     with pytest.raises(Interrupted, match="and saved"):
         weft.run(
@@ -117,7 +119,7 @@ def test_all_stop_at_one_step(tmp_path: Path, options: dict[str, Any]) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"graph": "torus"}], ids=str)
-def test_five_go_on_where_six_began(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_training_continues_after_losing_one_of_six_peers(tmp_path: Path, options: dict[str, Any]) -> None:
     """Five peers cannot form a torus, so the survivors need another graph."""
     faults = [kill(2, step=10)]
     result = weft.run("digits-mlp", Gossip(**options), workers=6, steps=60, restarts=0, faults=faults, run_dir=tmp_path)
@@ -139,7 +141,7 @@ def test_a_graph_that_is_impossible_for_the_survivors_is_replaced(graph: str) ->
 
 
 def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
-    """What a lost message would have brought stays with its sender."""
+    """Return the effective mixing matrices, in which the sender keeps the weight of a dropped message."""
     matrices = []
     for number in range(rounds):
         matrix = graph.rounds[number % len(graph.rounds)].copy()
@@ -152,7 +154,7 @@ def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
 @pytest.mark.parametrize(
     ("rule", "graph"), rest_full([("atc", "base"), ("push-sum", "exponential"), ("tracking", "ring")], keep=2)
 )
-def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph: str) -> None:
+def test_mixing_with_dropped_messages_equals_the_reference(tmp_path: Path, rule: Any, graph: str) -> None:
     lossy = after_losses(make_graph(graph, 5, 3), SimulatedNetwork(3, 0.3, 0.0, rule == "push-sum"), STEPS)
     weights = np.linalg.multi_dot(lossy.rounds[::-1]) @ np.ones(5)
     truth = mean_of(train_peers(Regression("plain"), lossy, rule), list(weights / 5))
@@ -167,15 +169,15 @@ def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph:
 
 
 @pytest.mark.parametrize("drop", [0.0, 0.3, 0.9])
-def test_links_fail_and_delay_as_asked(drop: float) -> None:
+def test_simulated_links_have_the_configured_drop_rate_and_delay(drop: float) -> None:
     network = SimulatedNetwork(3, drop, 0.5, one_way=True)
     assert np.mean([network.loses(0, 1, k) for k in range(500)]) == pytest.approx(drop, abs=0.1)
     assert np.mean([network.seconds(0, 1, k) for k in range(500)]) == pytest.approx(0.5, abs=0.1)
 
 
 @pytest.mark.full
-def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> None:
-    delay_s, clocks = 1e9, [0.0] * 4  # beside which computing takes no time
+def test_simulated_clock_waits_for_the_slowest_neighbor(tmp_path: Path) -> None:
+    delay_s, clocks = 1e9, [0.0] * 4  # so large that compute time is negligible
     network = SimulatedNetwork(3, 0.0, delay_s, one_way=False)
     for number in range(STEPS):
         clocks = [max(clocks[j % 4] + network.seconds(j % 4, i, number) for j in (i - 1, i, i + 1)) for i in range(4)]
@@ -203,6 +205,6 @@ def test_a_hundred_peers_in_one_process(tmp_path: Path) -> None:
         ({"rule": "adpsgd", "combine": weft.Combine("median")}, "trusts every neighbor"),
     ],
 )
-def test_what_does_not_go_together(tmp_path: Path, options: dict[str, Any], cause: str) -> None:
+def test_invalid_network_options_are_rejected(tmp_path: Path, options: dict[str, Any], cause: str) -> None:
     with pytest.raises(weft.WeftError, match=cause):
         train(tmp_path, Regression(), 5, Gossip(**options))

@@ -1,4 +1,4 @@
-"""Peers of `gossip` that are killed, stop, come and leave: real processes, and one model whoever was there."""
+"""Gossip with real processes that are killed, freeze, join and leave."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24,
 
 
 class Paced(DigitsMLP):
-    """Slow until all of ``peers`` are together, in a new group: the run outlasts whatever that takes, and costs few steps."""
+    """Trains slowly until a new group has ``peers`` members, so that a short run outlasts any regrouping."""
 
     def __init__(self, folder: Path, peers: int) -> None:
         super().__init__()
@@ -66,14 +66,14 @@ class Paces(Watcher):
 
 
 def groups(run_dir: Path) -> list[list[int]]:
-    """Who went on together, each time that it changed."""
+    """Return the group's members after each membership change."""
     return [event.values["members"] for event in events_of(run_dir, "view")]
 
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_what_one_that_is_killed_had_not_given_to_all_counts_for_none(tmp_path: Path) -> None:
-    """All talk to all, and one is killed as it is to give: so its step of that batch counts for nobody, and all others' do."""
+def test_unsent_update_of_a_killed_peer_is_dropped_by_all(tmp_path: Path) -> None:
+    """On a complete graph, a peer is killed just before it sends. Only its local batch of that step is lost."""
     run_dir, victim, killed_at, steps = tmp_path / "run", 1, 6, 14
     weft.run(
         Regression("plain"),
@@ -98,8 +98,8 @@ def test_what_one_that_is_killed_had_not_given_to_all_counts_for_none(tmp_path: 
 
 
 @pytest.mark.full
-def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The run ends for it, and is resumed from where it was, also where the launcher is slow to end it."""
+def test_no_peer_keeps_training_after_a_task_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No later step is trained or saved, even if the launcher is slow to stop the run."""
     on_exit = Attempt.on_exit
 
     def hear_late(attempt: Attempt, exited: Exited) -> None:
@@ -116,8 +116,11 @@ def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("graph", "rule"), [("ring", "push-sum"), ("exponential", "tracking")])
-def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) -> None:
-    """The first, who evaluates and saves for all; and while it is away another. A mistake of the task's ends the run, which goes on with fewer."""
+def test_killed_peers_rejoin(tmp_path: Path, graph: str, rule: Any) -> None:
+    """Kill peer 0, which evaluates and saves, and another one while it is down.
+
+    A task error then ends the run, which resumes with fewer workers.
+    """
     with pytest.raises(weft.MemberFailed, match="Raised by the injected"):
         weft.run(
             "digits-mlp",
@@ -131,9 +134,9 @@ def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) ->
         )
     told = events_of(tmp_path / "run", "restarted", "failed", "back")
     assert {(event.kind, event.member) for event in told} == {("back", 0), ("back", 2), ("failed", 3)}
-    # A peer may be back before the others have gone on without it: either way it comes in as a new one.
+    # A peer may return before the others have regrouped without it. It joins as a new peer in either case.
     assert {peer for event in events_of(tmp_path / "run", "view") for peer in event.values["new"]} == {0, 2}
-    assert [0, 1, 2, 3] in groups(tmp_path / "run")  # and for a moment those whom the mistake leaves
+    assert [0, 1, 2, 3] in groups(tmp_path / "run")  # a smaller group may form briefly after the error
     result = weft.resume(tmp_path / "run", workers=3)
     assert result.steps == 600
     assert result.metrics["accuracy"] > 0.9
@@ -152,7 +155,7 @@ def test_the_last_peer_finishes_alone(tmp_path: Path, pattern: Gossip) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_peer_that_is_alone_lets_the_other_come_back(tmp_path: Path) -> None:
+def test_lone_survivor_readmits_a_restarted_peer(tmp_path: Path) -> None:
     task = Paced(tmp_path, 2)
     weft.run(
         task, Gossip(), workers=2, steps=100, faults=[kill(1, step=2)], observer=Paces(task), run_dir=tmp_path / "run"
@@ -208,7 +211,7 @@ def test_a_waiting_peer_ends_with_the_first_host(tmp_path: Path, number: int) ->
 
 
 @pytest.mark.multiprocess
-def test_a_newcomer_may_leave_peers_fewer_examples_than_micro_batches(tmp_path: Path, helpers: Any) -> None:
+def test_joining_may_leave_fewer_examples_than_microbatches(tmp_path: Path, helpers: Any) -> None:
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 3, "steps": 4, "batch": 8}
     joiners = Joiners(helpers, Regression)
     weft.run(Regression(), Gossip(accumulate=4), run_dir=tmp_path, observer=Watcher(open=joiners), **settings)
@@ -216,7 +219,7 @@ def test_a_newcomer_may_leave_peers_fewer_examples_than_micro_batches(tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> None:
+def test_frozen_peer_is_excluded_and_rejoins(tmp_path: Path) -> None:
     pids: dict[int, int] = {}
 
     class Thaws(Paces):
@@ -236,8 +239,8 @@ def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> No
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts
-def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: Path) -> None:
-    """Six peers on three hosts, the third of which is away for a while."""
+def test_partitioned_groups_keep_training_and_merge_again(tmp_path: Path) -> None:
+    """Six peers run on three hosts, and the third host is temporarily disconnected."""
     run_dir, task = tmp_path / "run", Paced(tmp_path, 6)
     with hosts(3) as three:
 
@@ -263,8 +266,8 @@ def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: P
 
 
 @pytest.mark.multiprocess
-def test_others_join_and_stay_to_the_end(tmp_path: Path, helpers: Any) -> None:
-    """The run waits for a third; the two that come meet each other, too."""
+def test_joined_peers_stay_until_the_end(tmp_path: Path, helpers: Any) -> None:
+    """The run waits for a third peer. The two joining peers also connect to each other."""
     run_dir, task = tmp_path / "run", Paced(tmp_path, 4)
     joiners = Joiners(helpers, lambda: task, 2)
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 4, "steps": 300, "seed": 1}
@@ -289,7 +292,7 @@ def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, helpers: An
 @pytest.mark.multiprocess
 @pytest.mark.hosts
 @pytest.mark.parametrize("pattern", ["gossip", "ps"])
-def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, pattern: str) -> None:
+def test_documented_commands_run_on_three_hosts(tmp_path: Path, pattern: str) -> None:
     weft_command = [sys.executable, "-m", "weft"]
     subprocess.run([*weft_command, "key", "swarm.key"], cwd=tmp_path, check=True)
     with hosts(3) as (first, second, third):
@@ -308,8 +311,8 @@ def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, patt
 
 @pytest.mark.soak
 @pytest.mark.multiprocess
-def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) -> None:
-    """A little of what ``python -m tests.support.gossip_chaos`` does."""
+def test_random_kills_leave_equal_models_and_no_orphans(tmp_path: Path) -> None:
+    """A short version of ``python -m tests.support.gossip_chaos``."""
     with weft.warm(PRELOAD):
         for seed, pattern in enumerate([Gossip(), Gossip(rule="adpsgd")]):
             outcome = run_with_kills(pattern, "tcp", 5, seed, tmp_path / pattern.rule)
@@ -317,7 +320,7 @@ def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) 
             assert outcome.compared
 
 
-def test_the_smaller_half_does_not_speak_for_the_run_however_often_it_regroups() -> None:
+def test_minority_never_becomes_primary_by_regrouping() -> None:
     endpoints = inproc_endpoints(3, deadline_s=0.1)
     alone = Membership(mock.Mock(elastic=ElasticContext(endpoints[2], mock.Mock()), world=3))
     for _ in range(2):
@@ -337,7 +340,7 @@ def wait_for(condition: Callable[[], bool]) -> None:
     ("pattern", "workers", "cause"),
     [(Gossip(), 1, "Start with 2 or more --workers"), (Gossip(graph="file:edges.txt"), 3, "fixes the set of peers")],
 )
-def test_runs_that_nobody_can_join(
+def test_unjoinable_configurations_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: Gossip, workers: int, cause: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

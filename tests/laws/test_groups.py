@@ -1,5 +1,7 @@
-"""Optimizers whose parameters are sorted into groups, by the names that the task is given, by those of a model that it kept, or by place, make the
-steps of one process under every pattern."""
+"""Optimizer parameter groups equal those of one process under every pattern.
+
+A task may look parameters up by name, by position, or through its own reference to the model.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ pytestmark = pytest.mark.full
 
 
 class Grouped(Regression):
-    """Which group a parameter goes to, and where its name is looked up, is drawn."""
+    """Chooses each parameter's group, and the way to look it up, at random."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -42,7 +44,7 @@ class Grouped(Regression):
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
-        return Subset(train, range(BATCH)), test  # each step takes all of it: so may a client
+        return Subset(train, range(BATCH)), test  # full-batch steps, so that a federated client matches too
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         given, kept = dict(params.named_parameters()), dict(self.net.named_parameters())
@@ -65,7 +67,7 @@ class Grouped(Regression):
 
 
 class Named(Grouped):
-    """As torch takes them: with their names."""
+    """Passes named parameters to the optimizer."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         named = list(params.named_parameters())
@@ -126,7 +128,7 @@ def test_several_servers_reject_a_saved_parameter_reference(tmp_path: Path) -> N
 
 
 @pytest.mark.multiprocess
-def test_an_optimizer_that_knows_names_goes_on_under_another_pattern(tmp_path: Path) -> None:
+def test_optimizer_with_named_parameters_resumes_under_another_pattern(tmp_path: Path) -> None:
     truth = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
     pattern, workers = PATTERNS["pipeline"]
     with pytest.raises(weft.MemberFailed):
@@ -152,7 +154,7 @@ def test_parameter_attributes_reach_the_optimizers_of_several_servers(tmp_path: 
 
 
 class KeptList(Grouped):
-    """Parameters as they were when the model was made."""
+    """Optimizes the parameter list that it saved when it built the model."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -164,6 +166,6 @@ class KeptList(Grouped):
 
 
 @pytest.mark.parametrize("pattern", ["sharded", "pipeline", "tensor"])
-def test_parameters_kept_from_when_the_model_was_made_are_refused_where_it_is_taken_apart(pattern: str) -> None:
+def test_model_parallel_patterns_reject_saved_parameter_references(pattern: str) -> None:
     with pytest.raises(TaskError, match=r"not among the given params.*params.named_parameters\(\)"):
         prepare(KeptList(), *PATTERNS[pattern])

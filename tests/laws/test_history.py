@@ -25,7 +25,7 @@ STEPS, EQUAL = 8, 1e-9
 
 
 class Constant(Regression):
-    """Gradients that do not depend on the parameters; momentum tells one order of updates from another."""
+    """Gradients do not depend on the parameters. Momentum makes the result depend on the order of updates."""
 
     def loss(self, model: Any, batch: Any) -> torch.Tensor:
         x, _ = batch
@@ -55,7 +55,10 @@ def sweep(named: list[tuple[int, int]], ranks: Sequence[int], frames: Sequence[i
 
 
 def drawn(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
-    """A layout, and what goes wrong in it: one kill at most, and with one of a server nobody else is away for long, so that somebody has everything."""
+    """Sample a layout and faults that the run must survive.
+
+    There is at most one kill. If it leaves a shard with one replica, all other faults are short.
+    """
     dice = random.Random(key)
     servers = dice.choice((2, 3, 3))
     replicas = dice.choice([r for r in (2, 3) if r <= servers])
@@ -75,7 +78,7 @@ def drawn(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
 
 
 def cut_and_healed(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
-    """A layout, and cuts that heal: of one member from some, of several from the rest, in both directions or one; some at the same time."""
+    """Sample a layout and temporary network partitions, which may be partial, one-way or overlapping."""
     dice = random.Random(1_000_000 + key)
     servers = dice.choice((2, 3, 3))
     pattern = ParameterServer(servers=servers, replicas=2, staleness=dice.choice((0, 0, 2, "none")))
@@ -115,7 +118,7 @@ KINDS: dict[str, Any] = {
 
 
 def wide(key: int) -> tuple[ParameterServer, int, str, list[chaos.Plan]]:
-    """Any layout and any option; several are killed, frozen or cut off, so that not every run can go on to its end."""
+    """Sample any layout, options and faults. Some of these runs cannot finish."""
     dice = random.Random(7 * key + 1)
     servers = dice.choice((2, 3, 3, 4, 5))
     replicas, workers = dice.choice([r for r in (2, 2, 3) if r <= servers]), dice.choice((1, 2, 2, 3))
@@ -142,8 +145,8 @@ def wide(key: int) -> tuple[ParameterServer, int, str, list[chaos.Plan]]:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("keys", [range(at, at + 20) for at in range(0, 100, 20)], ids=str)
-def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
-    """Also where the run cannot go on."""
+def test_random_faults_never_roll_back_an_update(keys: range) -> None:
+    """This also holds for runs that cannot finish."""
     finished = 0
     for key in keys:
         pattern, workers, kind, plans = wide(key)
@@ -162,8 +165,8 @@ def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
 
 
 @pytest.mark.parametrize(("member", "at"), sweep([(2, 60)], (2, 3, 4), range(60, 100, 3)))
-def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
-    """What was asked for is done, by whoever leads then."""
+def test_stop_request_survives_a_server_failure(member: int, at: int) -> None:
+    """The current leader saves a checkpoint and stops the run."""
     pattern = ParameterServer(servers=3, replicas=2)
     with pytest.MonkeyPatch.context() as patch:
         plans = [chaos.Plan("kill", member, at)]
@@ -176,7 +179,7 @@ def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("member", [2, 3])
-def test_one_frozen_for_longer_than_the_deadline_is_taken_in_again(member: int) -> None:
+def test_server_frozen_beyond_the_timeout_is_readmitted(member: int) -> None:
     pattern = ParameterServer(servers=3, replicas=2)
     plans = [chaos.Plan("freeze", member, 20, 6.0)]
     with pytest.MonkeyPatch.context() as patch:
@@ -190,8 +193,8 @@ def test_one_frozen_for_longer_than_the_deadline_is_taken_in_again(member: int) 
 
 
 @pytest.mark.full
-def test_one_that_slept_through_a_view_does_not_bring_back_what_it_has() -> None:
-    """Its follower went on alone, and is killed."""
+def test_server_that_missed_a_view_does_not_restore_stale_state() -> None:
+    """The other server continued alone, and is then killed."""
     plans = [chaos.Plan("freeze", 3, 20, 12.0), chaos.Plan("kill", 2, 300)]
     pattern = ParameterServer(servers=2, replicas=2)
     with pytest.MonkeyPatch.context() as patch:
@@ -203,8 +206,11 @@ def test_one_that_slept_through_a_view_does_not_bring_back_what_it_has() -> None
 
 
 @pytest.mark.full
-def test_nothing_is_done_in_a_view_that_only_few_have() -> None:
-    """The lead goes on alone and is cut off from those that let it as they are to hear so; one worker does all the work, and both are killed."""
+def test_no_update_is_applied_in_a_view_known_only_to_a_minority() -> None:
+    """The leader forms a view alone, and is partitioned from its voters just before they learn of it.
+
+    One worker does all the work, and then it and the leader are killed.
+    """
     pattern = ParameterServer(servers=2, replicas=2)
     for at in range(37, 42):
         plans = [
@@ -219,8 +225,8 @@ def test_nothing_is_done_in_a_view_that_only_few_have() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [{"staleness": 2}, {"staleness": "none"}, {"backup_workers": 1}], ids=str)
-def test_where_nothing_goes_wrong_nobody_is_gone(options: dict[str, Any]) -> None:
-    """Between three servers messages overtake each other."""
+def test_no_process_fails_without_faults(options: dict[str, Any]) -> None:
+    """With three servers, messages can overtake each other."""
     for key in range(10):
         pattern = ParameterServer(servers=3, replicas=3, **options)
         with pytest.MonkeyPatch.context() as patch:
@@ -238,7 +244,7 @@ def test_random_histories_equal_one_process(sample: Any, keys: range) -> None:
 
 
 @pytest.mark.parametrize("key", [389, 600])
-def test_both_sides_of_a_healed_partition_promised_an_epoch_that_the_other_never_formed(key: int) -> None:
+def test_healed_partition_recovers_from_conflicting_epoch_promises(key: int) -> None:
     check(key, *cut_and_healed(key))
 
 
@@ -304,8 +310,8 @@ def test_a_server_is_killed_between_any_two_frames(server: int, at: int) -> None
     )
 
 
-def test_a_second_server_may_go_once_there_are_two_copies_again() -> None:
-    """The others were given copies of what the first had."""
+def test_second_server_can_fail_after_re_replication() -> None:
+    """The first server's shards have been copied to the others by then."""
     plans = [chaos.Plan("kill", 2, 20), chaos.Plan("kill", 3, 75)]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 2, 1, plans, steps=STEPS)
@@ -314,7 +320,7 @@ def test_a_second_server_may_go_once_there_are_two_copies_again() -> None:
 
 
 @pytest.mark.full
-def test_one_that_wakes_is_given_copies_and_may_be_the_last() -> None:
+def test_unfrozen_server_receives_replicas_and_outlives_the_other() -> None:
     plans = [chaos.Plan("freeze", 2, 20, 2.2), chaos.Plan("kill", 3, 400)]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=2, replicas=2), 2, 1, plans, steps=80)
@@ -326,8 +332,8 @@ def test_one_that_wakes_is_given_copies_and_may_be_the_last() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("servers", rest_soak([2, 3]))
-def test_servers_are_killed_in_turn_and_started_anew(servers: int) -> None:
-    """As often as one likes: whoever comes has copies when the next goes."""
+def test_servers_are_killed_and_restarted_in_turn(servers: int) -> None:
+    """Each restarted server has its replicas before the next one is killed."""
     plans = [chaos.Plan("kill", 2 + k % servers, 1, 0.05, after=0.6 * (k + 1)) for k in range(10)]
     with pytest.MonkeyPatch.context() as patch:
         pattern = ParameterServer(servers=servers, replicas=2)
@@ -348,7 +354,7 @@ def test_a_restarted_server_receives_replicas_and_outlives_the_other(monkeypatch
 
 
 def lost_and_back(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
-    """Servers that are killed, also together, and started anew; some are frozen or cut off meanwhile."""
+    """Sample a layout and possibly overlapping server restarts, mixed with freezes and partitions."""
     dice = random.Random(2_000_000 + key)
     servers = dice.choice((2, 2, 3, 4))
     replicas = dice.choice([r for r in (2, 2, 3) if r <= servers])
@@ -364,8 +370,8 @@ def lost_and_back(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("keys", [range(at, at + 20) for at in range(0, 100, 20)], ids=str)
-def test_whoever_is_started_anew_undoes_nothing(keys: range) -> None:
-    """It is bound by what the one before had promised, and nobody takes it for that one."""
+def test_restarted_servers_never_roll_back_an_update(keys: range) -> None:
+    """A restarted server keeps its predecessor's promises, and its peers treat it as a new incarnation."""
     finished = 0
     for key in keys:
         pattern, workers, plans = lost_and_back(key)
@@ -378,10 +384,10 @@ def test_whoever_is_started_anew_undoes_nothing(keys: range) -> None:
         finished += bool(course.finals)
         truth = reference(kind, 24)
         assert all(distance(final, truth) <= EQUAL for final in course.finals), text
-    assert finished >= len(keys) / 2  # in the others the last one who held a copy is killed
+    assert finished >= len(keys) / 2  # the other runs lose the last replica of a shard
 
 
-def test_where_no_copy_is_left_the_run_ends_and_says_of_what() -> None:
+def test_losing_all_replicas_fails_and_names_the_shard() -> None:
     plans = [chaos.Plan("kill", 4, 40, others=(5,))]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 4, 1, plans, steps=STEPS)
@@ -391,8 +397,8 @@ def test_where_no_copy_is_left_the_run_ends_and_says_of_what() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("at", [1, 2])
-def test_a_lead_that_is_slow_to_welcome_a_worker_is_followed_and_its_welcome_is_left_aside(at: int) -> None:
-    """It comes when the worker has been welcomed by another."""
+def test_late_welcome_from_a_replaced_leader_is_ignored(at: int) -> None:
+    """The message arrives after the new leader has welcomed the worker."""
     with pytest.MonkeyPatch.context() as patch:
         plans, pattern = [chaos.Plan("freeze", 2, at, 3.0)], ParameterServer(servers=2, replicas=2)
         course = chaos.run(patch, Regression(), pattern, 2, at, plans, steps=80)
@@ -403,8 +409,8 @@ def test_a_lead_that_is_slow_to_welcome_a_worker_is_followed_and_its_welcome_is_
 
 
 @pytest.mark.full
-def test_a_minority_applies_nothing() -> None:
-    """The lead is cut off with one worker of three: what they do there is not in the model, and the others go on."""
+def test_minority_partition_applies_no_update() -> None:
+    """The leader can reach only one of three workers. Their work is discarded, and the majority continues."""
     plans = [chaos.Plan("cut", 3, 30, 60.0, (1, 2, 4, 5))]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 3, 1, plans, steps=STEPS)

@@ -1,4 +1,4 @@
-"""Workers that join a run and leave it: real processes; the result is that of one process, whoever came."""
+"""Worker processes join and leave a run, and the result still equals one process."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24,
 
 
 def worked(run_dir: Path, member: int) -> int:
-    """How many shares it computed: each of a worker's steps is one."""
+    """Return the number of messages that a worker reported, which is 0 if it computed nothing."""
     return sum(e.values["messages"] for e in events_of(run_dir, "ticks") if e.member == member)
 
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any) -> None:
-    """The run waits for a second worker, of which there is none at the start."""
+def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, helpers: Any) -> None:
+    """The run starts with one worker and waits for a second."""
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Odd, 2)
     result = weft.run(
@@ -65,18 +65,18 @@ def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any) -> 
     assert all(stay.ended for stay in joiners.ends())
     assert {e.values["member"] for e in events_of(tmp_path / "run", "joined")} == {3, 4}
     assert worked(tmp_path / "run", 3) + worked(tmp_path / "run", 4)
-    assert not events_of(tmp_path / "run", "left", "failed")  # they end with it
+    assert not events_of(tmp_path / "run", "left", "failed")  # they exit when the run ends
 
 
 @pytest.mark.multiprocess
-def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Path, helpers: Any) -> None:
+def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Odd, 2)
 
     shot: list[int] = []
 
     def shoot(event: Event) -> None:
-        """Of those that have joined, the first that is at work: the other may still be importing torch."""
+        """Kill the first joined worker that starts. The other may still be importing torch."""
         if event.kind == "started" and event.member >= 3 and not shot:
             shot.append(event.member)
             os.kill(event.values["pid"], signal.SIGKILL)
@@ -105,8 +105,8 @@ def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Pat
 
 
 @pytest.mark.multiprocess
-def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helpers: Any) -> None:
-    """And the server that led, too: who joined follows the next."""
+def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: Path, helpers: Any) -> None:
+    """The leading server is killed too, so the joined worker must switch to the next leader."""
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Odd, 1)
     weft.run(
@@ -125,7 +125,7 @@ def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helper
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> None:
+def test_worker_rejoins_a_restarted_run(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Regression)
     weft.run(
@@ -147,7 +147,7 @@ def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> 
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_is_resumed_is_joined_where_it_is(tmp_path: Path, helpers: Any) -> None:
+def test_worker_joins_a_resumed_run(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
     with pytest.raises(MemberFailed):
         weft.run(
@@ -179,8 +179,8 @@ class Slow(Regression):
 
 
 @pytest.mark.multiprocess
-def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helpers: Any) -> None:
-    """By name, in processes of their own; the run goes on without it."""
+def test_join_command_leaves_on_sigint(tmp_path: Path, helpers: Any) -> None:
+    """The command loads the task by name in its own process. The run continues without it."""
     (tmp_path / "slow.py").write_text(SLOW)
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     task = str(tmp_path / "slow.py:Slow")
@@ -219,7 +219,7 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
         (OtherData, DataError, "returns different examples on rank 2 than on rank 0"),
     ],
 )
-def test_who_brings_another_task_is_refused_and_ends_nothing(
+def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
     tmp_path: Path, helpers: Any, other: type[weft.Task], kind: type[WeftError], cause: str
 ) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
@@ -268,22 +268,22 @@ def ask(server: JoinServer, hello: Any) -> Any:
     raise AssertionError("no answer")
 
 
-def test_the_run_says_why_nobody_may_come() -> None:
+def test_join_server_reports_the_reason_for_a_rejection() -> None:
     server = JoinServer(("127.0.0.1", 0), False, 2)
     try:
         own = Hello(weft.__version__, "here")
         answers = [msgspec.to_builtins(Hello("0.0.0", "here")), msgspec.to_builtins(own)]
         told = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
         assert "Use the same version" in told[0].why
-        assert told[1].waits  # no attempt is under way
+        assert told[1].waits  # no attempt is running
         with pytest.raises(Closed):
             ask(server, {"who": "me"})
     finally:
         server.close()
 
 
-def test_those_that_come_and_go_at_the_same_moment_are_counted() -> None:
-    """There is room for one."""
+def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
+    """The run has one free slot."""
     server, present = JoinServer(("127.0.0.1", 0), False, 1), list[int]()
     job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
     server.open(Offer(job, {}, 2, "worker", "run", lambda: len(present), meet=False))
@@ -316,7 +316,7 @@ def unused_address() -> Iterator[str]:
         yield f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
+def test_joining_never_unpickles_data_from_the_run(unused_address: str) -> None:
     visit = JoinAttempt(cast(Any, None), unused_address, None, None, print, Interrupts())
     config = Config(task=TaskRef("mine", target="mine.py:Mine", pickled=b"cos\nsystem\n"), pattern="ps")
     assert visit.own(config).task == TaskRef("mine", target="mine.py:Mine")
@@ -328,7 +328,7 @@ def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_an_address_where_no_run_is(unused_address: str) -> None:
+def test_joining_a_wrong_address_reports_the_cause(unused_address: str) -> None:
     with pytest.raises(ConfigError, match="has no port"):
         weft.join("127.0.0.1")
     with pytest.raises(ConfigError, match="'127.0.0.1:x' is not a valid address"):
@@ -368,7 +368,7 @@ def test_an_address_where_no_run_is(unused_address: str) -> None:
         ("ps", {"max_workers": 200, "batch": 100}, ConfigError, "splits the global batch into 200 local batches"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_invalid_join_settings_are_rejected(
     tmp_path: Path, pattern: str, settings: dict[str, Any], error: type[WeftError], match: str
 ) -> None:
     with pytest.raises(error, match=match):
@@ -377,8 +377,8 @@ def test_what_cannot_be_is_refused(
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_a_batch_is_cut_for_all_that_may_come(tmp_path: Path) -> None:
-    """So that its numbers do not depend on who does; or as the user says."""
+def test_global_batch_is_split_for_max_workers(tmp_path: Path) -> None:
+    """This makes the result independent of how many workers join. ``num_shares`` overrides it."""
     for options, cut in (({}, 5), ({"num_shares": 2}, 2)):
         run_dir = tmp_path / str(cut)
         weft.run(Regression(), "ps", pattern_options=options, max_workers=5, batch=24, steps=2, run_dir=run_dir)

@@ -1,4 +1,4 @@
-"""Local SGD is what its definition says, and AllReduce in its limits."""
+"""Local SGD equals its reference implementation, and all-reduce in the limiting cases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.report.exporters import Silent
 from weft.testing import raise_error
 
-STEPS = 14  # no multiple of the periods below: the last one is partial
+STEPS = 14  # not a multiple of the periods below, so the last period is partial
 DILOCO = (0.7, 0.9, True)
 
 
@@ -36,17 +36,17 @@ def apart(tmp_path: Path, task: weft.Task, workers: int, pattern: LocalSGD, **se
     return train(tmp_path, task, workers, pattern=pattern, steps=STEPS, **settings)
 
 
-# -- limits
+# -- limiting cases
 
 
 @pytest.mark.full
-def test_a_run_that_is_together_but_for_its_last_step_differs_by_that_step_alone(tmp_path: Path) -> None:
+def test_post_local_sgd_can_start_at_the_last_step(tmp_path: Path) -> None:
     truth = train_apart(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
     got = apart(tmp_path, Odd(), 3, LocalSGD(every=1, start=STEPS - 1), batch=17)
     assert distance(got, truth) <= EQUAL
 
 
-# -- the definition
+# -- the algorithm
 
 
 @pytest.mark.smoke
@@ -56,7 +56,7 @@ def test_a_run_that_is_together_but_for_its_last_step_differs_by_that_step_alone
         [("ragged", 3, DILOCO), ("adamw", 2, (1.0, 0.0, False)), ("odd", 4, DILOCO), ("adamw", 1, DILOCO)], keep=2
     ),
 )
-def test_is_its_definition(tmp_path: Path, name: str, workers: int, outer: tuple[float, float, bool]) -> None:
+def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tuple[float, float, bool]) -> None:
     make, batch = {
         "adamw": (lambda: Regression("adamw"), 24),
         "odd": (lambda: Odd(), 17),
@@ -71,7 +71,7 @@ def test_is_its_definition(tmp_path: Path, name: str, workers: int, outer: tuple
 @pytest.mark.parametrize(
     ("workers", "island", "make"), rest_full([(4, 2, Ragged), (4, 2, lambda: Regression("adamw")), (3, 3, Odd)])
 )
-def test_islands_train_as_one(tmp_path: Path, workers: int, island: int, make: Any) -> None:
+def test_each_island_trains_as_one_worker(tmp_path: Path, workers: int, island: int, make: Any) -> None:
     truth = train_apart(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
     got = apart(tmp_path, make(), workers, LocalSGD(every=3, island=island), batch=16)
     assert distance(got, truth) <= EQUAL
@@ -86,7 +86,7 @@ def test_islands_over_every_transport(tmp_path: Path, link: str) -> None:
 
 
 @pytest.mark.smoke
-def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unequal_shards_are_weighted_by_their_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
     make, batch = Ragged, 10
 
@@ -101,15 +101,13 @@ def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, monkeypatch: pyt
     assert distance(got, truth) <= EQUAL
 
 
-# -- when
+# -- the averaging schedule
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("every", [15, "epoch"])
-def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_says_so(
-    tmp_path: Path, every: Any
-) -> None:
-    """One-shot averaging, also by default in a short run."""
+def test_period_longer_than_the_run_averages_once_and_is_noted_in_the_plan(tmp_path: Path, every: Any) -> None:
+    """This is one-shot averaging, which is also the default in a short run."""
     steps = STEPS if every != "epoch" else 5
     truth = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
     got = train(tmp_path, Odd(), 3, pattern=LocalSGD(every=every), steps=steps, batch=17)
@@ -118,10 +116,8 @@ def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_say
 
 
 @pytest.mark.parametrize("every", rest_full([5, 1, 14]))
-def test_the_first_meeting_comes_after_exactly_every_updates(
-    tmp_path: Path, every: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Counted by what was sent: between meetings nothing is."""
+def test_averaging_happens_exactly_once_per_period(tmp_path: Path, every: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Averaging is detected from the traffic, because nothing is sent in other steps."""
     monkeypatch.setattr("weft.runtime.reporter.TICK_S", 0.0)
     result = weft.run(
         Regression(),
@@ -142,14 +138,14 @@ def test_the_first_meeting_comes_after_exactly_every_updates(
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("asked", rest_full(["eval_every", "save_every"]))
-def test_a_partial_period_is_flushed_before_looking(tmp_path: Path, asked: str) -> None:
+def test_partial_period_is_averaged_before_evaluating_or_saving(tmp_path: Path, asked: str) -> None:
     truth = train_apart(Regression(), workers=3, every=5, steps=STEPS, batch=24, meet_at=(3, 6, 9, 12), run_seed=3)
     got = apart(tmp_path, Regression(), 3, LocalSGD(every=5), batch=24, **{asked: 3})
     assert distance(got, truth) <= EQUAL
 
 
 @pytest.mark.full
-def test_automatic_saves_fall_on_meetings(tmp_path: Path) -> None:
+def test_automatic_checkpoints_align_with_averaging_rounds(tmp_path: Path) -> None:
     result = weft.run(
         Regression(), LocalSGD(every=20), "inprocess", workers=2, steps=90, batch=24, run_dir=tmp_path / "run"
     )
@@ -159,7 +155,7 @@ def test_automatic_saves_fall_on_meetings(tmp_path: Path) -> None:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("start", rest_full([5, 1]))
-def test_post_local_begins_when_it_is_told(tmp_path: Path, start: int) -> None:
+def test_post_local_sgd_starts_at_the_given_step(tmp_path: Path, start: int) -> None:
     truth = train_apart(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
     got = apart(tmp_path, Regression("adamw"), 3, LocalSGD(every=4, start=start), batch=24)
     assert distance(got, truth) <= EQUAL
@@ -171,7 +167,7 @@ class Dropping(Regression):
 
 
 @pytest.mark.full
-def test_post_local_begins_when_the_rate_drops(tmp_path: Path) -> None:
+def test_post_local_sgd_starts_when_the_learning_rate_drops(tmp_path: Path) -> None:
     truth = train_apart(Dropping(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
     got = apart(tmp_path, Dropping(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
     assert distance(got, truth) <= EQUAL
@@ -179,13 +175,13 @@ def test_post_local_begins_when_the_rate_drops(tmp_path: Path) -> None:
 
 class Smooth(Regression):
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
-        """Warm-up over 3 steps to 1, then a line down to 0 at step 13."""
+        """Warm up to 1 over 3 steps, then decay linearly to 0 at step 13."""
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: (s + 1) / 3 if s < 3 else max(0.0, (13 - s) / 10))
 
 
 @pytest.mark.smoke
-def test_a_smooth_schedule_drops_where_it_is_half_of_its_highest(tmp_path: Path) -> None:
-    """1 at steps 2 and 3, 0.5 at step 8."""
+def test_lr_drop_of_a_smooth_schedule_is_at_half_its_peak(tmp_path: Path) -> None:
+    """The factor is 1 at steps 2 and 3, and 0.5 at step 8."""
     truth = train_apart(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
     got = apart(tmp_path, Smooth(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
     assert distance(got, truth) <= EQUAL
@@ -196,7 +192,7 @@ class Constant(Regression):
         return None
 
 
-def test_a_rate_that_never_drops_is_refused(tmp_path: Path) -> None:
+def test_lr_drop_is_rejected_with_a_constant_learning_rate(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not halve the learning rate"):
         apart(tmp_path, Constant(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
 
@@ -213,7 +209,7 @@ def test_a_rate_that_never_drops_is_refused(tmp_path: Path) -> None:
         (LocalSGD(every=1), {"eval_every": 5, "save_every": 3}),
     ],
 )
-def test_the_plan_counts_the_meetings(
+def test_plan_predicts_the_number_of_averaging_rounds(
     tmp_path: Path, pattern: LocalSGD, settings: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met: list[int] = []
@@ -246,7 +242,7 @@ def test_the_plan_counts_the_meetings(
 
 
 @pytest.mark.smoke
-def test_a_period_of_an_epoch(tmp_path: Path) -> None:
+def test_averaging_once_per_epoch(tmp_path: Path) -> None:
     """211 examples in batches of 36: six steps, the last of 31."""
     truth = train_apart(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
     got = apart(tmp_path, Regression(), 2, LocalSGD(every="epoch"), batch=36)
@@ -272,7 +268,7 @@ class StopAfterTheFirstSave:
 
 
 @pytest.mark.multiprocess
-def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> None:
+def test_stop_waits_for_the_next_averaging_round_and_resumes_exactly(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 70, "batch": 24, "save_every": 14}
     calm = weft.run(Regression(), LocalSGD(every=7), run_dir=tmp_path / "calm", **settings)
     with pytest.raises(weft.Interrupted, match="weft resume"):
@@ -288,8 +284,8 @@ def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> 
 
 @pytest.mark.full
 @pytest.mark.parametrize("world", [3, 1])
-def test_another_world_goes_on_from_the_mean_of_the_inner_states(tmp_path: Path, world: int) -> None:
-    """SGD with momentum is linear in its state: meeting at each step, with equal shares, is AllReduce across the change."""
+def test_resize_resumes_from_the_mean_of_the_inner_optimizer_states(tmp_path: Path, world: int) -> None:
+    """Momentum SGD is linear in its state, so with every=1 and equal local batches this equals all-reduce."""
     task, settings = (
         Regression(),
         {"steps": 8, "batch": 24, "dtype": "float64", "seed": 3, "run_dir": tmp_path / "run"},
@@ -308,8 +304,8 @@ class Normed(Regression):
         return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1))
 
 
-def test_running_statistics_are_averaged_at_meetings(tmp_path: Path) -> None:
-    """Of two workers that each saw one batch: the mean of what each alone would have, by its examples."""
+def test_running_statistics_are_averaged_with_the_parameters(tmp_path: Path) -> None:
+    """After one step, the statistics are the mean of both workers', weighted by their local batch sizes."""
     got = train(tmp_path, Normed(), 2, pattern=LocalSGD(every=1), steps=1, batch=25)
     alone = []
     for rank, share in ((0, slice(0, 12)), (1, slice(12, 25))):
@@ -330,12 +326,12 @@ def test_running_statistics_are_averaged_at_meetings(tmp_path: Path) -> None:
         assert torch.allclose(got[name], expected, rtol=0, atol=1e-12)
 
 
-# -- what is seen
+# -- reporting
 
 
 @pytest.mark.full
-def test_the_loss_told_is_that_of_all_workers(tmp_path: Path) -> None:
-    """At step 1 all hold the same model: the joined loss is AllReduce's, and the curve has every step once."""
+def test_reported_loss_covers_all_workers(tmp_path: Path) -> None:
+    """At step 1 all models are equal, so the loss equals all-reduce's. The curve has every step once."""
     for name, pattern in (("together", weft.AllReduce()), ("apart", LocalSGD(every=5))):
         weft.run(Ragged(), pattern, "inprocess", workers=3, steps=11, batch=10, seed=3, run_dir=tmp_path / name)
     together, apart_ = (losses(tmp_path / name) for name in ("together", "apart"))
@@ -353,7 +349,7 @@ def losses(run_dir: Path) -> dict[int, float]:
 
 
 @pytest.mark.full
-def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
+def test_traffic_is_inversely_proportional_to_the_period(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 200, "batch": 24, "save_every": 0}
     sent = [
         weft.run(Regression(), p, "inprocess", run_dir=tmp_path / p.name, **settings).bytes_sent
@@ -385,7 +381,9 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
         ({"every": "2", "within": {"accumulate": "99"}}, "accumulate=99 is larger than the local batch"),
     ],
 )
-def test_bad_options_are_refused_before_any_worker_starts(tmp_path: Path, options: dict[str, Any], says: str) -> None:
+def test_invalid_options_are_rejected_before_any_worker_starts(
+    tmp_path: Path, options: dict[str, Any], says: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         weft.run(
             Regression(),
@@ -401,6 +399,6 @@ def test_bad_options_are_refused_before_any_worker_starts(tmp_path: Path, option
     assert not (tmp_path / "run").exists()
 
 
-def test_local_sgd_in_local_sgd_is_refused() -> None:
+def test_nested_local_sgd_is_rejected() -> None:
     with pytest.raises(Incompatible, match="within=localsgd is not supported in pattern 'localsgd'"):
         weft.run(Regression(), LocalSGD(within=LocalSGD()), "inprocess", workers=2)

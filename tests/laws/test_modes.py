@@ -1,4 +1,4 @@
-"""What a module or an optimizer does itself when training gives way to evaluation, it does in a run, as in one process, or it is refused."""
+"""Custom train() and eval() methods of modules and optimizers work as in one process, or are rejected."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SETTINGS: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 24, "
 
 
 class NormsInEval(nn.Sequential):
-    """As detectors have it: training leaves the norms' statistics as they are."""
+    """Keeps BatchNorm in eval mode during training, as object detectors do."""
 
     def train(self, mode: bool = True) -> NormsInEval:
         super().train(mode)
@@ -36,7 +36,7 @@ class NormsInEval(nn.Sequential):
 
 
 class Adapted(nn.Linear):
-    """As low-rank adapters have it: they are part of the weight while it evaluates."""
+    """Merges a low-rank adapter into the weight in eval mode."""
 
     def __init__(self) -> None:
         super().__init__(6, 16)
@@ -64,7 +64,7 @@ class WithModes(Regression):
 
 
 class Plainly(WithModes):
-    """As a loop of one's own, which begins with ``model.train()``."""
+    """Calls ``model.train()`` first, as a plain training loop does."""
 
     def model(self) -> nn.Module:
         return super().model().train()
@@ -76,7 +76,7 @@ class Plainly(WithModes):
     rest_full([(True, AllReduce()), (False, AllReduce()), (False, ParameterServer()), (True, ParameterServer())]),
     ids=str,
 )
-def test_modules_enter_and_leave_training_by_their_own_methods(tmp_path: Path, adapted: bool, pattern: Pattern) -> None:
+def test_custom_train_methods_of_modules_are_called(tmp_path: Path, adapted: bool, pattern: Pattern) -> None:
     run = tmp_path / "run"
     weft.run(WithModes(adapted), pattern, run_dir=run, eval_every=2, **SETTINGS)
     plain = train_plainly(Plainly(adapted), steps=6, batch=24)
@@ -85,7 +85,7 @@ def test_modules_enter_and_leave_training_by_their_own_methods(tmp_path: Path, a
 
 
 class Ahead(torch.optim.SGD):
-    """Trains at one point, and evaluates at the mean of all that it has been at."""
+    """Swaps in the running average of the parameters for evaluation."""
 
     def __init__(self, params: Iterable[nn.Parameter]) -> None:
         super().__init__(params, lr=0.05)
@@ -125,7 +125,7 @@ class EvaluatesElsewhere(Regression):
 
 
 class KeepsMean(EvaluatesElsewhere):
-    """The last loss is that at the mean, here of one process."""
+    """Keeps its optimizers, so that the test can read the reference run's averaged parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -137,7 +137,7 @@ class KeepsMean(EvaluatesElsewhere):
 
 
 @pytest.mark.unit
-def test_an_optimizer_that_evaluates_elsewhere_goes_there(tmp_path: Path) -> None:
+def test_evaluation_uses_the_optimizers_eval_mode(tmp_path: Path) -> None:
     result = weft.run(EvaluatesElsewhere(), run_dir=tmp_path / "run", eval_every=2, **SETTINGS)
     task = KeepsMean()
     plain = train_plainly(task, steps=6, batch=24)
@@ -169,7 +169,7 @@ class KeepsGradients(EvaluatesElsewhere):
 
 
 @pytest.mark.unit
-def test_gradients_that_stay_from_step_to_step_are_refused(tmp_path: Path) -> None:
+def test_zero_grad_that_keeps_gradients_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(Incompatible, match=r"Leaky.zero_grad leaves a gradient in parameter '0.weight'"):
         weft.run(KeepsGradients(), run_dir=tmp_path / "run", **SETTINGS)
 
@@ -178,7 +178,7 @@ numbers = itertools.count()
 
 
 class SplitsAnew(Regression):
-    """By random numbers that nobody seeds."""
+    """Splits the data differently on every call, as an unseeded generator would."""
 
     def data(self) -> tuple[Any, Any]:
         x, y = torch.arange(240.0)[:, None].expand(-1, 6) / 240, torch.arange(240.0)[:, None] / 240
@@ -188,7 +188,7 @@ class SplitsAnew(Regression):
 
 @pytest.mark.unit
 @pytest.mark.parametrize("pattern", rest_full([AllReduce(), ParameterServer()]), ids=str)
-def test_data_that_differ_between_workers_are_refused(tmp_path: Path, pattern: Pattern) -> None:
+def test_data_that_differs_between_workers_is_rejected(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.raises(WeftError, match="SplitsAnew.data returns different examples on rank [12]") as caught:
         weft.run(SplitsAnew(), pattern, run_dir=tmp_path / "run", **SETTINGS)
     assert isinstance(caught.value, DataError) or "DataError" in str(caught.value)

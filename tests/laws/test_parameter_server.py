@@ -49,7 +49,7 @@ TABLE = ParamFact("table", (9, 2), "float32", 72, True, True)
 
 
 def lateness(run_dir: Path) -> dict[int, int]:
-    """By updates since its parameters were read, how many shares."""
+    """Return the number of applied gradients for each staleness."""
     found: dict[int, int] = {}
     for event in read_events(RunFolder(run_dir).events):
         for late, count in event.values.get("staleness", {}).items() if event.kind == "ticks" else ():
@@ -58,7 +58,7 @@ def lateness(run_dir: Path) -> dict[int, int]:
 
 
 class Whole(torch.optim.SGD):
-    """Not known to treat each number by itself: steps along the sign of each tensor's mean."""
+    """Not elementwise: the update depends on the sign of each gradient's mean."""
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
@@ -72,7 +72,7 @@ class WithWhole(Regression):
 
 
 @pytest.mark.full
-def test_an_optimizer_of_whole_tensors_gets_them_whole(tmp_path: Path) -> None:
+def test_non_elementwise_optimizer_gets_unsharded_tensors(tmp_path: Path) -> None:
     truth = train_plainly(WithWhole(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, WithWhole(), 2, ParameterServer(servers=3), batch=24), truth) <= EQUAL
     with pytest.raises(ConfigError, match="servers=5.*not allow to be split.*servers=4"):
@@ -80,7 +80,7 @@ def test_an_optimizer_of_whole_tensors_gets_them_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.smoke
-def test_running_buffers_and_micro_batches_are_as_under_allreduce(tmp_path: Path) -> None:
+def test_running_buffers_with_accumulation_equal_allreduce(tmp_path: Path) -> None:
     truth = train_under(tmp_path / "all", AllReduce(accumulate=2))
     mine = train_under(tmp_path / "ps", ParameterServer(servers=2, accumulate=2))
     assert any("running_mean" in name for name in truth)
@@ -88,7 +88,7 @@ def test_running_buffers_and_micro_batches_are_as_under_allreduce(tmp_path: Path
 
 
 class Smoothed(nn.Linear):
-    """Keeps a running mean of what it makes, and takes no care that no graph comes with it."""
+    """Keeps a running mean of its output without detaching it."""
 
     def __init__(self, *args: int) -> None:
         super().__init__(*args)
@@ -102,7 +102,7 @@ class Smoothed(nn.Linear):
 
 
 class Careless(Regression):
-    """Writes to gradients before each step, without no_grad: plain torch lets it."""
+    """Modifies gradients before each step without ``no_grad``, which plain PyTorch allows."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(Smoothed(6, 16), nn.Tanh(), nn.Linear(16, 1))
@@ -120,13 +120,13 @@ def shrink(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("workers", [2])
-def test_a_task_that_writes_where_gradients_are_recorded_trains_as_in_plain_torch(tmp_path: Path, workers: int) -> None:
+def test_in_place_writes_with_autograd_enabled_equal_plain_pytorch(tmp_path: Path, workers: int) -> None:
     truth = train_plainly(Careless(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Careless(), workers, ParameterServer(), batch=24), truth) <= EQUAL
 
 
 class Strided(Digits):
-    """Weights that are dense in another order, and of a shape with nothing in it."""
+    """Has channels-last weights and an empty parameter."""
 
     def model(self) -> nn.Module:
         model = super().model().to(memory_format=torch.channels_last)
@@ -135,7 +135,7 @@ class Strided(Digits):
 
 
 @pytest.mark.full
-def test_weights_in_another_order_of_memory(tmp_path: Path) -> None:
+def test_channels_last_and_empty_parameters(tmp_path: Path) -> None:
     truth = train_plainly(Strided(width=4), steps=4, batch=30, run_seed=3)
     found = train(tmp_path, Strided(width=4), 2, ParameterServer(servers=3), batch=30, steps=4)
     assert distance(found, truth) <= EQUAL
@@ -143,20 +143,20 @@ def test_weights_in_another_order_of_memory(tmp_path: Path) -> None:
 
 
 def lengthened(run_dir: Path) -> Path:
-    """As if it had been stopped half-way."""
+    """Extend a finished run, so that it looks interrupted."""
     (run_dir / "result.json").unlink()
     config = run_dir / "config.json"
     config.write_text(config.read_text().replace('"steps": 4', '"steps": 6'))
     return run_dir
 
 
-# -- who is ahead, and who is late
+# -- staleness
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("staleness", "servers"), rest_full([(1, 2), (4, 1)]))
-def test_each_share_counts_once_and_none_is_later_than_the_bound(tmp_path: Path, staleness: int, servers: int) -> None:
-    """In batches' order: momentum tells another order from it."""
+def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path, staleness: int, servers: int) -> None:
+    """Updates must also be applied in batch order. Momentum would reveal any other order."""
     truth = train_plainly(Constant(), steps=20, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers, staleness=staleness, correction="none")
     found = train(tmp_path, Constant(), 3, pattern, batch=24, steps=20, faults=[slow(rank=1, factor=4)])
@@ -168,7 +168,7 @@ def test_each_share_counts_once_and_none_is_later_than_the_bound(tmp_path: Path,
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("staleness", rest_full([2, "none"]))
-def test_before_start_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
+def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> None:
     truth = train_plainly(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
     pattern = ParameterServer(servers=2, staleness=staleness, start=12, clip_norm=0.5)
     settings: dict[str, Any] = {"batch": 24, "faults": [slow(rank=1, factor=4)]}
@@ -182,7 +182,7 @@ def test_before_start_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("staleness", [2, "none"])
-def test_with_much_patience_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
+def test_no_gradient_is_stale_with_high_patience(tmp_path: Path, staleness: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, staleness=staleness, patience=1e6)
     found = train(tmp_path, Regression(), 3, pattern, batch=24, eval_every=5, faults=[slow(rank=1, factor=4)])
@@ -190,8 +190,8 @@ def test_with_much_patience_nobody_is_late(tmp_path: Path, staleness: Any) -> No
 
 
 @pytest.mark.multiprocess
-def test_patience_ends(tmp_path: Path) -> None:
-    """Workers 0 and 2 take a millisecond or so, and worker 1 fifty: they wait for a while, and go ahead."""
+def test_workers_run_ahead_when_patience_expires(tmp_path: Path) -> None:
+    """Workers 0 and 2 take about 1 ms per step, and worker 1 takes 50 ms."""
     pattern = ParameterServer(staleness=4, patience=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 40, "faults": [delay(rank=1, seconds=0.05)]}
     train(tmp_path, Regression(), 3, pattern, **settings)
@@ -200,7 +200,7 @@ def test_patience_ends(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("staleness", rest_soak(["none", 2]))
-def test_a_slow_worker_makes_others_late_and_loses_nothing(tmp_path: Path, staleness: Any) -> None:
+def test_slow_worker_causes_staleness_but_loses_no_gradient(tmp_path: Path, staleness: Any) -> None:
     class Plain(Constant):
         def optimizer(self, params: Any) -> torch.optim.Optimizer:
             return torch.optim.SGD(params, lr=0.05)
@@ -216,8 +216,8 @@ def test_a_slow_worker_makes_others_late_and_loses_nothing(tmp_path: Path, stale
     assert staleness == "none" or max(late) <= staleness
 
 
-def test_rate_divides_by_lateness_and_dc_moves_to_where_the_parameters_are() -> None:
-    """By the papers' formulas, on one late share and one that is not."""
+def test_staleness_corrections_equal_the_papers() -> None:
+    """Combine one stale and one fresh gradient."""
     flat = ShardLayout([Piece("w", 0, 3)], {"w": torch.float64}, [])
     read, now, late, fresh = torch.tensor(
         [[1.0, 2.0, 3.0], [1.5, -9.0, 2.0], [0.1, 0.2, -0.3], [1.0, -1.0, 0.5]], dtype=torch.float64
@@ -240,7 +240,7 @@ def test_rate_divides_by_lateness_and_dc_moves_to_where_the_parameters_are() -> 
         assert torch.allclose(holding.grads[0], 2 * truth, rtol=1e-12), correction
 
 
-def test_dc_is_the_same_however_a_batch_is_cut_and_turns_nothing_round() -> None:
+def test_delay_compensation_scales_with_the_gradient_and_keeps_its_sign() -> None:
     grad, way = torch.randn(100, dtype=torch.float64), 10 * torch.randn(100, dtype=torch.float64)
     whole = compensate_delay(grad, way, 32.0)
     assert torch.allclose(compensate_delay(grad / 4, way, 32.0) * 4, whole, rtol=1e-12), (
@@ -268,10 +268,10 @@ def memory_of(flat: ShardLayout, values: Tensor) -> Any:
         ]
     ),
 )
-def test_ahead_reads_where_the_last_versions_lead(
+def test_ahead_computes_gradients_at_extrapolated_parameters(
     tmp_path: Path, staleness: Any, options: dict[str, Any], kind: str
 ) -> None:
-    """One worker, which is never late: but for where gradients are computed it is one process, and evaluates what is there."""
+    """A single worker has no staleness, so it has an exact reference. Evaluation uses the actual parameters."""
     pattern = ParameterServer(staleness=staleness, **{"ahead": 1.25, **options})
     truth, loss = train_ahead(Regression(kind), STEPS, pattern.ahead, pattern.start, run_seed=3)
     found = train(tmp_path, Regression(kind), 1, pattern, batch=24, eval_every=4)
@@ -283,7 +283,7 @@ def test_ahead_reads_where_the_last_versions_lead(
 
 
 @pytest.mark.multiprocess
-def test_a_resumed_run_reads_ahead_again_from_its_third_version_on(tmp_path: Path) -> None:
+def test_extrapolation_restarts_at_the_third_version_after_a_resume(tmp_path: Path) -> None:
     """Earlier versions are not saved."""
     truth, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3, restart=4)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": [kill(rank=1, step=6)]}
@@ -295,7 +295,9 @@ def test_a_resumed_run_reads_ahead_again_from_its_third_version_on(tmp_path: Pat
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("link", "compress_values"), [("shm", "none"), ("tcp", "bf16")])
-def test_late_gradients_of_what_is_read_ahead_learn(tmp_path: Path, link: str, compress_values: Any) -> None:
+def test_training_with_extrapolation_and_stale_gradients_converges(
+    tmp_path: Path, link: str, compress_values: Any
+) -> None:
     pattern = ParameterServer(
         servers=2, staleness="none", correction="rate", ahead=1.0, start=4, compress_values=compress_values
     )
@@ -309,7 +311,7 @@ def test_late_gradients_of_what_is_read_ahead_learn(tmp_path: Path, link: str, c
 
 @pytest.mark.full
 @pytest.mark.parametrize("correction", ["rate", "dc"])
-def test_corrections_learn(tmp_path: Path, correction: Any) -> None:
+def test_training_with_staleness_corrections_converges(tmp_path: Path, correction: Any) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 60, "batch": 24, "seed": 3}
     pattern = ParameterServer(staleness=2, correction=correction)
     result = weft.run(Regression("plain"), pattern, run_dir=tmp_path / "run", **settings)
@@ -318,7 +320,7 @@ def test_corrections_learn(tmp_path: Path, correction: Any) -> None:
 
 
 class Uneven(DigitsMLP):
-    """A quarter of all shares, drawn by their numbers, takes ten times as long, and a few so long that no patience lasts."""
+    """A random quarter of the local batches take ten times as long, and a few outlast any patience."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if torch.is_grad_enabled():
@@ -329,8 +331,8 @@ class Uneven(DigitsMLP):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("staleness", rest_soak([4, "none"]))
-def test_by_default_late_gradients_and_momentum_learn(tmp_path: Path, staleness: Any) -> None:
-    """In processes: of threads one computes at a time, so that a slow one holds up all."""
+def test_defaults_converge_with_stale_gradients_and_momentum(tmp_path: Path, staleness: Any) -> None:
+    """Needs processes. Threads compute one at a time, so a slow one would block all others."""
     settings: dict[str, Any] = {"cluster": "local", "workers": 4, "steps": 200, "seed": 3}
     result = weft.run(Uneven(), ParameterServer(staleness=staleness), run_dir=tmp_path / "run", **settings)
     assert max(lateness(tmp_path / "run")) > 0
@@ -355,18 +357,18 @@ def test_by_default_late_gradients_and_momentum_learn(tmp_path: Path, staleness:
         ({"staleness": 4, "correction": "dc"}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("dc", 0, 0.0, 0.0)),
     ],
 )
-def test_the_optimizer_decides_what_late_gradients_need(
+def test_staleness_defaults_depend_on_the_optimizer(
     options: dict[str, Any], facts: dict[str, Any], chosen: tuple[Any, ...]
 ) -> None:
-    """And whoever sets one of the options has what it meant alone."""
+    """Setting any of these options disables the automatic choice of the others."""
     config = Config(task=TaskRef(name="t"), pattern="ps", workers=2, batch=8, steps=120)
     found = ParameterServer(**options).resolver.resolved(msgspec.structs.replace(facts_of(), **facts), config)
     assert (found.correction, found.start, found.patience, found.ahead) == chosen
 
 
 @pytest.mark.multiprocess
-def test_backup_workers_close_without_the_slowest(tmp_path: Path) -> None:
-    """Worker 2's share is late in each step and none of it is waited for."""
+def test_backup_workers_skip_the_slowest_worker(tmp_path: Path) -> None:
+    """Worker 2 is late in every step, and the servers never wait for it."""
     pattern = ParameterServer(servers=2, backup_workers=1)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [delay(rank=2, seconds=0.05)]}
     weft.run(Regression(), pattern, workers=3, steps=20, run_dir=tmp_path / "run", **settings)
@@ -374,16 +376,16 @@ def test_backup_workers_close_without_the_slowest(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_batch_is_not_closed_with_shares_of_nothing(tmp_path: Path) -> None:
-    """211 examples in batches of 30: the last of an epoch has one, which is one worker's."""
+def test_empty_local_batches_do_not_complete_an_update(tmp_path: Path) -> None:
+    """With 211 examples in batches of 30, only one worker has an example in the epoch's last batch."""
     train(tmp_path, Regression(), 3, ParameterServer(backup_workers=2), batch=30, steps=16)
     assert sum(lateness(tmp_path / "run").values()) in range(16, 16 + 2 * 2 + 1)
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("servers", rest_full([2, 1]))
-def test_backup_shares_are_left_out_of_the_mean(tmp_path: Path, servers: int) -> None:
-    """All shares have the same gradient: the mean of some is the mean of all, unless a share is missed or counted twice."""
+def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: int) -> None:
+    """All local batches have the same gradient, so any subset has the same mean unless it is miscounted."""
 
     class Alike(Constant):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -394,12 +396,12 @@ def test_backup_shares_are_left_out_of_the_mean(tmp_path: Path, servers: int) ->
     assert distance(train(tmp_path, Alike(), 4, pattern, batch=24, steps=9), truth) <= EQUAL
 
 
-# -- who goes
+# -- failures
 
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_a_killed_worker_is_done_without(tmp_path: Path) -> None:
+def test_training_continues_without_a_killed_worker(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
@@ -409,8 +411,8 @@ def test_a_killed_worker_is_done_without(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_what_a_dead_worker_was_at_begins_from_the_servers_statistics(tmp_path: Path) -> None:
-    """Who does two shares of a batch begins both from the same BatchNorm statistics."""
+def test_reassigned_local_batch_starts_from_the_servers_statistics(tmp_path: Path) -> None:
+    """A worker that computes two local batches of a step starts both from the same BatchNorm statistics."""
     truth = train_under(tmp_path / "all", AllReduce())
     settings: dict[str, Any] = {"dtype": "float64", "steps": 6, "batch": 24, "seed": 3, "run_dir": tmp_path / "run"}
     weft.run(Normed(), ParameterServer(servers=2), workers=3, faults=[kill(rank=1, step=2)], **settings)
@@ -418,14 +420,14 @@ def test_what_a_dead_worker_was_at_begins_from_the_servers_statistics(tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_who_was_done_without_is_not_blamed_for_what_comes_later(tmp_path: Path) -> None:
+def test_dropped_worker_is_not_blamed_for_a_later_failure(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=2), kill(rank=3, step=8)]}
     with pytest.raises(MemberFailed, match="Server 3 failed.*SIGKILL"):
         train(tmp_path, Regression(), 3, ParameterServer(), restarts=0, **settings)
 
 
 @pytest.mark.multiprocess
-def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
+def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=0, step=3), kill(rank=1, step=3)]}
     with pytest.raises(MemberFailed, match="Worker [01] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(), **settings)
@@ -434,7 +436,7 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
 @pytest.mark.ci
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("server", rest_soak([0, 1]))
-def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path: Path, server: int) -> None:
+def test_run_resumes_from_its_checkpoint_after_a_server_is_killed(tmp_path: Path, server: int) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {
         "cluster": "local",
@@ -453,8 +455,8 @@ def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path
 
 @pytest.mark.full
 @pytest.mark.parametrize(("compress", "servers"), [("bf16", 1), ("topk:0.3", 2), ("sign", 1)])
-def test_pushes_are_made_small_and_still_learn(tmp_path: Path, compress: str, servers: int) -> None:
-    """By error feedback what is left out comes later: near the run without, and by a part of its bytes."""
+def test_compressed_pushes_send_fewer_bytes_and_converge(tmp_path: Path, compress: str, servers: int) -> None:
+    """Error feedback keeps the loss close to that of an uncompressed run."""
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 60, "batch": 24, "seed": 3}
     sent: dict[str, int] = {}
     loss: dict[str, float] = {}
@@ -481,7 +483,7 @@ def test_a_worker_sends_its_residual_with_the_next_push() -> None:
 
 
 @pytest.mark.full
-def test_values_are_read_rounded_and_kept_whole(tmp_path: Path) -> None:
+def test_compress_values_keeps_full_precision_on_the_server(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 60, "batch": 24, "seed": 3}
     runs = {
         name: weft.run(Broad(), ParameterServer(compress_values=name), run_dir=tmp_path / name, **settings)  # type: ignore[arg-type]
@@ -504,19 +506,19 @@ class Broad(Regression):
 
 
 @pytest.mark.parametrize("compress", ["powersgd:4", "dgc:0.1"])
-def test_what_one_worker_cannot_encode_alone_is_refused(compress: str) -> None:
+def test_codecs_that_workers_cannot_apply_independently_are_rejected(compress: str) -> None:
     with pytest.raises(Incompatible, match="compresses its gradient independently.*int8"):
         ParameterServer(compress=compress)
 
 
-# -- payloads that are read where they lie
+# -- zero-copy payloads in shared memory
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("workers", "pattern"), [(3, ParameterServer(servers=2)), (1, ParameterServer(clip_norm=0.05))]
 )
-def test_by_shared_memory_numbers_are_those_over_tcp(tmp_path: Path, workers: int, pattern: ParameterServer) -> None:
+def test_shared_memory_is_bit_equal_to_tcp(tmp_path: Path, workers: int, pattern: ParameterServer) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 6}
     found = train(tmp_path / "shm", Roomy(lent=True), workers, pattern, **settings)
     over_tcp = train(tmp_path / "tcp", Roomy(lent=False), workers, pattern, link="tcp", **settings)
@@ -527,8 +529,13 @@ def test_by_shared_memory_numbers_are_those_over_tcp(tmp_path: Path, workers: in
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("fault", "servers", "staleness"), [(kill, 2, 2), (freeze, 2, 0)])
-def test_who_goes_takes_no_lent_memory_along(tmp_path: Path, fault: Any, servers: int, staleness: int) -> None:
-    """Gradients do not depend on the parameters: what is torn, or lent twice, gives another result. What is frozen is never written to again."""
+def test_failed_worker_does_not_corrupt_shared_buffers(
+    tmp_path: Path, fault: Any, servers: int, staleness: int
+) -> None:
+    """Gradients do not depend on the parameters, so only a torn or doubly lent buffer changes the result.
+
+    A buffer that a frozen worker holds is never overwritten.
+    """
 
     class Steady(Roomy, Constant):
         loss = Constant.loss
@@ -541,7 +548,7 @@ def test_who_goes_takes_no_lent_memory_along(tmp_path: Path, fault: Any, servers
 
 
 @pytest.mark.multiprocess
-def test_a_server_that_is_killed_while_its_values_are_read_is_restarted(tmp_path: Path) -> None:
+def test_server_killed_while_workers_read_its_memory_is_restarted(tmp_path: Path) -> None:
     truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "restarts": 1, "save_every": 4}
     faults = [kill(rank=3, step=6)]
@@ -556,14 +563,14 @@ class Telling(torch.optim.SGD):
 
 
 class Tells(Roomy):
-    """Where parameters lie that a server steps."""
+    """Prints the addresses of the parameters that the server updates."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         return Telling(params, lr=1e-3)
 
 
 @pytest.mark.multiprocess
-def test_parameters_are_stepped_where_workers_read_them(tmp_path: Path) -> None:
+def test_parameters_are_updated_in_place_in_shared_memory(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "eval_every": 4}
     train(tmp_path, Tells(lent=True), 2, ParameterServer(), **settings)
     logs = [path.read_text().splitlines() for path in (tmp_path / "run" / "logs").iterdir()]
@@ -573,7 +580,7 @@ def test_parameters_are_stepped_where_workers_read_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_who_does_two_shares_of_a_batch_has_the_parameters_for_both(tmp_path: Path) -> None:
+def test_worker_keeps_shared_parameters_for_a_second_local_batch(tmp_path: Path) -> None:
     truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
     assert distance(train(tmp_path, Roomy(lent=True), 2, ParameterServer(), **settings), truth) <= EQUAL
@@ -599,7 +606,7 @@ class Writes(Roomy):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["shm"])
-def test_who_writes_to_parameters_and_restores_them_has_its_own(tmp_path: Path, link: str) -> None:
+def test_task_that_writes_and_restores_parameters_gets_a_private_copy(tmp_path: Path, link: str) -> None:
     truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, Writes(1, restores=True), 2, ParameterServer(), cluster="local", batch=24, link=link)
     assert distance(found, truth) <= EQUAL
@@ -610,12 +617,12 @@ def test_who_writes_to_parameters_and_restores_them_has_its_own(tmp_path: Path, 
     ("link", "why"),
     [("shm", r"wrote to parameter '0\.weight'.*use --link tcp"), ("tcp", r"changes parameter '0\.weight' at step")],
 )
-def test_who_writes_to_parameters_unforeseen_is_told(tmp_path: Path, link: str, why: str) -> None:
+def test_unexpected_parameter_write_raises(tmp_path: Path, link: str, why: str) -> None:
     with pytest.raises(MemberFailed, match=f"TaskError: Writes.*{why}"):
         train(tmp_path, Writes(4, restores=False), 2, ParameterServer(), cluster="local", batch=24, link=link)
 
 
-# -- bad members
+# -- faulty workers
 
 
 def push_with(**changes: Any) -> Callable[[messages.Push, list[Any]], tuple[Any, list[Any]]]:
@@ -660,7 +667,7 @@ def test_training_continues_without_a_worker_that_sends_invalid_pushes(
 
 
 class NotFinite(Regression):
-    """From the third share on a finite loss whose gradient is not: the root of what is nothing, times nothing."""
+    """From the third call on, the loss is finite but its gradient is not, because it adds 0 * sqrt(0)."""
 
     calls = 0
 
@@ -683,7 +690,7 @@ class NanLoss(Regression):
 
 
 @pytest.mark.full
-def test_what_is_no_number_is_refused_by_name(tmp_path: Path) -> None:
+def test_non_finite_gradient_names_the_worker_and_parameter(tmp_path: Path) -> None:
     with pytest.raises(
         weft.WeftError, match=r"Worker [01] pushed a non-finite gradient for parameter '0.weight' at step \d+"
     ):
@@ -697,7 +704,7 @@ def test_a_non_finite_loss_names_the_rank(tmp_path: Path) -> None:
 
 
 @given(data=st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_an_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_comm_error(data: bytes) -> None:
     try:
         again = messages.encode(messages.decode(data))
     except CommError:
@@ -705,7 +712,7 @@ def test_any_bytes_are_a_message_or_an_error(data: bytes) -> None:
     assert messages.encode(messages.decode(again)) == again
 
 
-# -- refusals
+# -- invalid options
 
 
 @pytest.mark.parametrize(
@@ -728,7 +735,7 @@ def test_any_bytes_are_a_message_or_an_error(data: bytes) -> None:
         ({"accumulate": 0}, "accumulate=0"),
     ],
 )
-def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         ParameterServer(**options)
 
@@ -757,7 +764,7 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_refused_before_the_first_step(
+def test_incompatible_settings_are_rejected_before_the_first_step(
     tmp_path: Path, pattern: ParameterServer, settings: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
@@ -766,7 +773,7 @@ def test_what_cannot_be_is_refused_before_the_first_step(
 
 
 class Paced(Regression):
-    """Notes at which pace the sockets of its process may send: of a worker, in its loss; of a server, in its update."""
+    """Records the pacing rate of its process's sockets: in the loss on a worker, and in the update on a server."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
@@ -782,7 +789,7 @@ class Paced(Regression):
                     if sock.family == socket.AF_INET:
                         found.add(sock.getsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE))
                 sock.detach()
-        if found:  # else it is the preflight
+        if found:  # the preflight has no sockets
             (self.folder / str(os.getpid())).write_text(" ".join(map(str, sorted(found))))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -817,12 +824,12 @@ def test_throttle_paces_all_sockets_of_a_worker_and_of_a_server(tmp_path: Path) 
     assert distance(found, truth) <= EQUAL
 
 
-# -- tables, of which rows travel
+# -- sparse embeddings
 
 
 @pytest.mark.full
-def test_what_travels_of_a_table_are_its_touched_rows(tmp_path: Path) -> None:
-    """A table of 3 MB; 24 examples touch at most 24 rows of 12 numbers."""
+def test_only_used_embedding_rows_are_sent(tmp_path: Path) -> None:
+    """The table has 3 MB, but 24 examples use at most 24 rows of 12 elements."""
     train(tmp_path, Wide(), 2, ParameterServer(servers=2), batch=24, steps=5)
     ticks = [e for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "ticks"]
     sent = sum(e.values["bytes_sent"] for e in ticks if e.role == "worker")
@@ -851,7 +858,7 @@ class WideNet(nn.Module):
 
 
 class Aside(Wide):
-    """Reads its table past the module."""
+    """Reads the embedding's weight without calling the module."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -868,7 +875,7 @@ class Bounded(Wide):
 
 
 @pytest.mark.full
-def test_a_table_that_is_used_in_another_way_is_refused(tmp_path: Path) -> None:
+def test_unsupported_uses_of_sparse_embeddings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match=r"table.weight.*nn.Embedding.*sparse=False"):
         train(tmp_path / "a", Aside(), 2, ParameterServer(), batch=24)
     with pytest.raises(weft.WeftError, match=r"table.weight.*max_norm"):
@@ -877,17 +884,17 @@ def test_a_table_that_is_used_in_another_way_is_refused(tmp_path: Path) -> None:
         train(tmp_path / "c", Wide(), 2, ParameterServer(staleness=1, correction="dc"), batch=24)
 
 
-# -- data, stops, what is told
+# -- streaming, stopping and reporting
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("data", rest_soak(["stateful", "npy", "shuffled", "counting"], keep=2))
-def test_any_share_of_data_that_streams(tmp_path: Path, data: str) -> None:
-    """Over the end of an epoch; what a killed worker was at is drawn by another, who is elsewhere in the data."""
+def test_any_worker_can_load_any_local_batch_of_a_stream(tmp_path: Path, data: str) -> None:
+    """The run crosses an epoch boundary. A worker at another position takes over a killed worker's batch."""
     source = write_shards(tmp_path / "data", [60, 47, 96], "npy") if data == "npy" else data
     (tmp_path / "notes").mkdir()
     task, settings = Watched(source, str(tmp_path / "notes")), {"batch": 10, "steps": 26, "save_every": 5}
-    world = 3 if data == "npy" else 1  # global batches of shards depend on how many deal them out
+    world = 3 if data == "npy" else 1  # with shards, the global batches depend on the world size
     truth = train(tmp_path / "all", task, world, cast(Any, AllReduce()), **settings)
     pattern, faults = ParameterServer(servers=1, staleness=0), [kill(rank=1, step=9)]
     found = train(tmp_path / "ps", task, 3, pattern, cluster="local", faults=faults, **settings)
@@ -903,7 +910,7 @@ def test_any_share_of_data_that_streams(tmp_path: Path, data: str) -> None:
 
 
 class Unhurried(Augmented):
-    """Noise from all generators, and time for a signal."""
+    """Uses all global generators, and is slow enough for a signal to arrive."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         time.sleep(0.1)
@@ -920,8 +927,8 @@ class StopAfterTheFirstSave:
 
 
 @pytest.mark.multiprocess
-def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path) -> None:
-    """Whoever computes a share: its random numbers are its own."""
+def test_stop_and_resume_is_bit_exact(tmp_path: Path) -> None:
+    """Random numbers are seeded per local batch, regardless of which worker computes it."""
     settings: dict[str, Any] = {"workers": 3, "steps": 60, "batch": 24, "save_every": 10, "eval_every": 20}
     pattern = ParameterServer(servers=2)
     calm = weft.run(Augmented(), pattern, run_dir=tmp_path / "calm", **settings)
@@ -936,7 +943,7 @@ def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_events_and_report_tell_each_step_and_how_late_it_was(tmp_path: Path) -> None:
+def test_events_and_report_cover_every_step_and_staleness(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 20, "batch": 24, "eval_every": 5}
     weft.run(Regression(), ParameterServer(servers=2, staleness=2), run_dir=tmp_path / "run", **settings)
     events = list(read_events(tmp_path / "run" / "events.jsonl"))

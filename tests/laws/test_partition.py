@@ -1,5 +1,7 @@
-"""A parameter-server run on a host whose network cuts some of its members off from the others, and heals: real processes, real sockets, packets that go
-nowhere. The majority goes on, and the result is one process's."""
+"""A parameter server under network partitions, with real processes and sockets and dropped packets.
+
+The majority continues, and the result equals one process.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,8 @@ from weft.testing import Host, hosts
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.full, pytest.mark.timeout(600)]
 
-STEPS = 400  # slow ones, until the test has seen what it waits for: minutes, also on a busy machine
-WAIT_S = 150.0  # for what should come at once: at a load of 25 on 2 cores a run takes a minute to start
+STEPS = 400  # steps are slow until the test releases them, so the run can last minutes
+WAIT_S = 150.0  # at a load average of 25 on 2 cores, a run takes a minute to start
 
 PROGRAM = """
 import json, sys, weft
@@ -46,7 +48,7 @@ print(json.dumps([[(c.laddr.port, c.raddr.port) for c in each if c.raddr] for ea
 
 
 class Gated(Regression):
-    """Goes on slowly until somebody has made the file: a share never takes long, so that who is asked something answers."""
+    """Trains slowly until the file ``gate`` exists. Each step stays short, so that workers remain responsive."""
 
     def __init__(self, gate: str) -> None:
         super().__init__()
@@ -60,7 +62,7 @@ class Gated(Regression):
 
 
 class Course:
-    """A run under way, and its network."""
+    """A running job whose network the test controls."""
 
     def __init__(self, host: Host, process: subprocess.Popen[str], run_dir: Path) -> None:
         self.host, self.process, self.run_dir = host, process, run_dir
@@ -83,7 +85,7 @@ class Course:
         return max((int(e.values["last"]) for e in self.events("ticks")), default=0)
 
     def goes_on(self) -> None:
-        """Some steps more than now."""
+        """Wait for three more steps."""
         now = self.step()
         self.wait(f"step {now + 3}", lambda: self.step() >= now + 3)
 
@@ -91,18 +93,18 @@ class Course:
         return [e.values for e in self.events("view")]
 
     def left_out(self, server: int) -> None:
-        """The others agree to do without it. (On a busy machine they may miss another as well, for a while.)"""
+        """Wait for a view without ``server``. On a busy machine, another one may be excluded temporarily too."""
         self.wait(f"a view without {server}", lambda: (v := self.views()) and not holds(v[-1], server))
         assert any(server in view["gone"] for view in self.views())
         self.goes_on()
 
     def taken_in(self, server: int) -> None:
-        """It is given copies again."""
+        """Wait until ``server`` holds replicas again."""
         self.wait(f"a view with {server}", lambda: (v := self.views()) and holds(v[-1], server))
         self.goes_on()
 
     def cut(self, side: Iterable[int], others: Iterable[int], both_ways: bool = True) -> None:
-        """Nothing travels any more from ``side`` to ``others``, or back."""
+        """Drop all packets from ``side`` to ``others``, and by default also in the other direction."""
         members = [*(side := list(side)), *(others := list(others))]
         pids = {e.member: str(e.values["pid"]) for e in self.events("started")}
         said = self.host.run([sys.executable, "-c", SOCKETS, *(pids[m] for m in members)]).stdout
@@ -120,7 +122,7 @@ class Course:
         self.host.run(["ip", "-batch", str(rules)])
 
     def end(self) -> str:
-        """What it said; its steps are quick from now on."""
+        """Let the run finish at full speed, and return its stderr."""
         Path(f"{self.run_dir}-go").touch()
         _, said = self.process.communicate(timeout=WAIT_S)
         return str(said)
@@ -149,8 +151,10 @@ def truth() -> dict[str, torch.Tensor]:
 REPLICAS = {"servers": 3, "replicas": 2, "detect_s": 1.0}
 
 
-def test_a_majority_goes_on_and_a_lead_with_a_worker_waits(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
-    """Cut in two: what the smaller side was at is done by the other, and counts once."""
+def test_majority_continues_while_the_leader_and_a_worker_are_partitioned(
+    tmp_path: Path, truth: dict[str, torch.Tensor]
+) -> None:
+    """The majority recomputes the minority's local batches, and each counts once."""
     with course(tmp_path, REPLICAS, workers=3, save_every=20) as run:
         run.cut([3, 0], [1, 2, 4, 5])
         run.left_out(3)
@@ -162,8 +166,8 @@ def test_a_majority_goes_on_and_a_lead_with_a_worker_waits(tmp_path: Path, truth
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_a_server_that_is_heard_and_hears_nobody_is_followed(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
-    """And one that hears and is not heard: the cut goes one way, then the other."""
+def test_one_way_partition_of_a_server_triggers_failover(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+    """First a server cannot receive, and then another one cannot send."""
     with course(tmp_path, REPLICAS, workers=2, save_every=20) as run:
         run.cut([0, 1, 3, 4], [2], both_ways=False)
         run.left_out(2)
@@ -177,8 +181,8 @@ def test_a_server_that_is_heard_and_hears_nobody_is_followed(tmp_path: Path, tru
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_a_worker_that_is_cut_off_is_done_without(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
-    """It gives up after the deadline, as the others have done without it."""
+def test_training_continues_without_a_partitioned_worker(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+    """The worker exits after the timeout."""
     with course(tmp_path, {}, workers=2, save_every=20, deadline_s=4.0) as run:
         run.cut([0], [1, 2])
         run.wait("the end of worker 0", lambda: run.events("left"))
@@ -190,8 +194,8 @@ def test_a_worker_that_is_cut_off_is_done_without(tmp_path: Path, truth: dict[st
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_a_short_cut_loses_nobody(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
-    """Each member in turn, for less than the deadline; servers have no copies."""
+def test_short_partition_drops_no_process(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+    """Disconnect each process in turn for less than the timeout. The servers are not replicated."""
     with course(tmp_path, {"servers": 2}, workers=2, save_every=20) as run:
         for member in range(4):
             run.cut([member], [m for m in range(4) if m != member])
@@ -203,13 +207,13 @@ def test_a_short_cut_loses_nobody(tmp_path: Path, truth: dict[str, torch.Tensor]
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_the_only_copy_that_is_cut_off_is_named_and_the_run_goes_on_from_its_checkpoint(
+def test_partitioned_unreplicated_server_is_named_and_the_run_resumes(
     tmp_path: Path, truth: dict[str, torch.Tensor]
 ) -> None:
     with course(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
         run.cut([3], [0, 1, 2])
         _, error = run.process.communicate(timeout=WAIT_S)
-        for words in ("Server [23] failed", "no heartbeat", "weft resume"):  # each side misses the other
+        for words in ("Server [23] failed", "no heartbeat", "weft resume"):  # each side reports the other
             assert re.search(words, error), error
     Path(f"{tmp_path / 'run'}-go").touch()
     weft.resume(tmp_path / "run", task=Gated(f"{tmp_path / 'run'}-go"))

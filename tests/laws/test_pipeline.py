@@ -29,7 +29,7 @@ EQUAL = 1e-9
 
 
 class Noisy(MaskedBlocks):
-    """Draws something for all blocks at once, and more in each and between."""
+    """Samples one mask for all blocks, and applies dropout between them."""
 
     def model(self) -> nn.Module:
         return NoisyNet()
@@ -45,7 +45,7 @@ class NoisyNet(MaskedNet):
 
 
 @pytest.mark.multiprocess
-def test_what_is_drawn_does_not_depend_on_cuts_or_schedule(tmp_path: Path) -> None:
+def test_random_numbers_do_not_depend_on_stages_or_schedule(tmp_path: Path) -> None:
     truth = train(tmp_path / "truth", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2)
     for name, workers in [("zbv", 2), ("1f1b", 3)]:
         pattern = Pipeline(schedule=name, microbatches=4)
@@ -56,10 +56,10 @@ def test_what_is_drawn_does_not_depend_on_cuts_or_schedule(tmp_path: Path) -> No
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("link", "between_stages"), [("auto", "tcp"), ("shm", "shm")])
-def test_what_carries_between_stages_is_in_the_plan_and_changes_nothing(
+def test_transport_between_stages_is_planned_and_does_not_change_the_result(
     tmp_path: Path, link: str, between_stages: str
 ) -> None:
-    """Who waits there waits beside a computation; shared memory is taken where it was asked for."""
+    """Stages wait for messages while they compute, so they use shared memory only on request."""
     truth = train_plainly(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", MaskedBlocks(), Pipeline(schedule="zbv"), 2, link=link), truth) <= EQUAL
     links = json.loads((tmp_path / "run" / "plan.json").read_text())["links"]
@@ -68,11 +68,12 @@ def test_what_carries_between_stages_is_in_the_plan_and_changes_nothing(
 
 
 @pytest.mark.multiprocess
-def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """When it is resumed the link is quick: who measured again would find another. Whether it is worth measuring depends on how quick this
-    machine is (tests/patterns/model_parallel/pipeline/test_schedule_choice.py tells the seconds); here it always is."""
+def test_schedule_chosen_for_a_slow_link_is_kept_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link is fast after the resume, so a second measurement would choose another schedule.
+
+    The test forces the first measurement, which otherwise depends on the machine's speed.
+    tests/patterns/model_parallel/pipeline/test_schedule_choice.py covers that decision.
+    """
     monkeypatch.setattr(importlib.import_module("weft.patterns.model_parallel.base"), "goes_by_link", lambda *_: True)
     job: dict[str, Any] = {"batch": 200, "steps": 6, "save_every": 2, "link": "tcp"}
     slow = [throttle(rank, 2_000_000) for rank in range(2)]
@@ -90,7 +91,7 @@ def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_the_backward_of_what_returns_a_view_is_split() -> None:
+def test_split_backward_supports_a_view_as_output() -> None:
     linear, x = nn.Linear(4, 4), torch.randn(3, 4, requires_grad=True)
     linear(x)[:, 1:].sum().backward()
     assert x.grad is not None
@@ -104,7 +105,7 @@ def test_the_backward_of_what_returns_a_view_is_split() -> None:
 
 
 class Normed(Regression):
-    """A norm between pairs that tensor= cuts; within one, its results would be in parts, and so is no cut of the pipeline."""
+    """BatchNorm between tensor-parallel pairs. Within a pair, activations are sharded and no stage can end."""
 
     def model(self) -> nn.Module:
         first, second = nn.BatchNorm1d(6), nn.BatchNorm1d(8, momentum=None)
@@ -113,7 +114,7 @@ class Normed(Regression):
 
 
 class NormedFirst(Regression):
-    """The norm is no block: it runs with the code before the first one."""
+    """The BatchNorm is not a block, so it runs with the code before the first block."""
 
     def model(self) -> nn.Module:
         return NormedNet()
@@ -142,10 +143,10 @@ class NormedNet(nn.Module):
     ],
     ids=["data x pipeline", "tensor x pipeline"],
 )
-def test_running_buffers_are_those_of_data_parallelism_in_pieces(
+def test_running_buffers_equal_allreduce_with_accumulation(
     tmp_path: Path, pattern: Pattern, workers: int, task: weft.Task
 ) -> None:
-    """Each lives where its block is, and is joined from there."""
+    """Each buffer is stored and averaged by the stage that owns its block."""
     truth = train(
         tmp_path / "plain", task, weft.AllReduce(accumulate=3), pattern.workload.num_local_batches(workers), batch=23
     )
@@ -154,8 +155,8 @@ def test_running_buffers_are_those_of_data_parallelism_in_pieces(
 
 
 @pytest.mark.multiprocess
-def test_by_default_no_piece_is_too_small_for_a_norm(tmp_path: Path) -> None:
-    """Shares of 7 examples: pieces of one could not be normalised. 8 pieces, and these, are the default without a norm."""
+def test_default_microbatches_are_large_enough_for_batchnorm(tmp_path: Path) -> None:
+    """Local batches have 7 examples. The default without BatchNorm would give single-example micro-batches."""
     train(tmp_path / "run", Normed(), Mesh(data=2, pipeline=2), 4, batch=14)
     notes = json.loads((tmp_path / "run" / "plan.json").read_text())["notes"]
     assert any(note.startswith("3 micro-batches of 3 examples") for note in notes)
@@ -167,17 +168,18 @@ def test_by_default_no_piece_is_too_small_for_a_norm(tmp_path: Path) -> None:
     [(NormedFirst(), Pipeline(schedule="1f1b")), (Normed(), Pipeline(schedule="zbv"))],
     ids=["1f1b", "zbv"],
 )
-def test_a_last_batch_too_small_for_all_pieces_is_that_of_accumulation(
-    tmp_path: Path, task: weft.Task, pattern: Pattern
-) -> None:
-    """211 = 8 x 26 + 3 examples: one piece, for two would have one that no norm can take, and what fills the others leaves no trace."""
+def test_short_last_batch_equals_gradient_accumulation(tmp_path: Path, task: weft.Task, pattern: Pattern) -> None:
+    """The last batch has 3 examples (211 = 8 x 26 + 3), which BatchNorm allows only as one micro-batch.
+
+    The padding in the other micro-batches must have no effect.
+    """
     job: dict[str, Any] = {"batch": 26, "steps": 10}
     truth = train(tmp_path / "plain", task, weft.AllReduce(accumulate=8), 1, **job)
     assert distance(train(tmp_path / "run", task, pattern, 2, **job), truth) <= EQUAL
 
 
 class Grouped(MaskedBlocks):
-    """Groups by place in the list, or by shape; of the latter some stages have none."""
+    """Groups parameters by position or by shape. A group can be empty on some stages."""
 
     def __init__(self, by: str) -> None:
         super().__init__()
@@ -193,8 +195,8 @@ class Grouped(MaskedBlocks):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("by", ["place", "shape"])
-def test_groups_of_parameters_are_those_of_the_whole_model(tmp_path: Path, by: str) -> None:
-    """Also in what is saved: the second half is another pattern's."""
+def test_parameter_groups_are_those_of_the_full_model(tmp_path: Path, by: str) -> None:
+    """This also holds in checkpoints, because another pattern trains the second half."""
     truth = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
     job: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "cluster": "local"}
     for k, (first, then, workers) in enumerate(
@@ -208,7 +210,7 @@ def test_groups_of_parameters_are_those_of_the_whole_model(tmp_path: Path, by: s
 
 
 class Sized(Regression):
-    """Its examples come to an evaluation a few at a time."""
+    """Asserts that evaluation batches are small."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         assert len(batch[0]) <= 4 * 3, "four micro-batches of a share"
@@ -216,12 +218,12 @@ class Sized(Regression):
 
 
 @pytest.mark.multiprocess
-def test_an_evaluation_takes_as_much_at_once_as_micro_batches_do(tmp_path: Path) -> None:
+def test_evaluation_batch_size_is_bounded_by_the_microbatch_size(tmp_path: Path) -> None:
     train(tmp_path / "run", Sized(), Pipeline(schedule="1f1b"), 2, batch=24, steps=2)
 
 
 class Checkpointed(Regression):
-    """Blocks forget what they computed, and backward computes it again."""
+    """Uses activation checkpointing in every block."""
 
     def model(self) -> nn.Module:
         return CheckpointedNet()
@@ -253,14 +255,14 @@ class Forgetful(nn.Module):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("schedule", ["zbv"])
-def test_blocks_may_be_checkpointed(tmp_path: Path, schedule: str) -> None:
+def test_blocks_can_use_activation_checkpointing(tmp_path: Path, schedule: str) -> None:
     truth = train(tmp_path / "plain", Checkpointed(), Pipeline(schedule="gpipe", microbatches=4), 4)
     run = train(tmp_path / "run", Checkpointed(), Pipeline(schedule=schedule, microbatches=4), 2)
     assert distance(run, truth) <= EQUAL
 
 
 class Counts(Regression):
-    """Held-out metrics without the loss, which then takes a pass of its own."""
+    """The validation metrics omit the loss, which then needs a separate pass."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         x, y = batch
@@ -268,14 +270,14 @@ class Counts(Regression):
 
 
 @pytest.mark.multiprocess
-def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
+def test_metrics_can_omit_the_loss(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "cluster": "local"}
     truth = weft.run(Counts(), workers=1, run_dir=tmp_path / "one", **settings)
     got = weft.run(Counts(), workers=2, pattern=Pipeline(), run_dir=tmp_path / "run", **settings)
     assert (got.loss, got.metrics["error"]) == pytest.approx((truth.loss, truth.metrics["error"]), rel=1e-9)
 
 
-# -- what is refused
+# -- invalid options
 
 
 @pytest.mark.parametrize(
@@ -288,6 +290,6 @@ def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
         ({"stages": 0}, "stages=0 is invalid"),
     ],
 )
-def test_options_that_cannot_be(options: dict[str, Any], says: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         Pipeline(**options)

@@ -1,4 +1,4 @@
-"""What a task, its model and its optimizer remember in plain attributes goes on after a stop, or the plan says that it does not."""
+"""State in plain attributes of a task, model or optimizer survives a resume, or the plan warns about it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Plain(weft.Task):
 
 
 class Average:
-    """Pulls the parameters towards their mean over time."""
+    """Pulls the parameters toward their moving average."""
 
     def __init__(self, params: Iterable[nn.Parameter]) -> None:
         self.params = list(params)
@@ -62,7 +62,7 @@ class Average:
 
 
 class InHook(Plain):
-    """Its average is known to a hook alone: as the object of a method, or in a closure, replaced by each step."""
+    """Only a hook references the average: through a bound method, or a closure variable that each step rebinds."""
 
     def __init__(self, closure: bool) -> None:
         self.closure = closure
@@ -86,7 +86,7 @@ class InHook(Plain):
 
 
 class Lookahead(torch.optim.Optimizer):
-    """Its slow weights stand in a plain attribute, from the third step on."""
+    """Keeps its slow weights in a plain attribute, from the third step on."""
 
     def __init__(self, inner: torch.optim.Optimizer) -> None:
         super().__init__(inner.param_groups, {})
@@ -104,7 +104,7 @@ class Lookahead(torch.optim.Optimizer):
 
 
 class Telling(Lookahead):
-    """Says so in its state_dict, without which it does not go on."""
+    """Saves the slow weights in its ``state_dict``, and requires them when loading."""
 
     def state_dict(self) -> dict[str, Any]:
         slow = [own["weights"] for own in self.slow.values()]
@@ -126,7 +126,7 @@ class Slow(Plain):
 
 
 class Counting(Plain):
-    """Learns from harder targets step by step, with noise of its own."""
+    """A curriculum whose targets depend on a call counter and on a private generator."""
 
     def __init__(self) -> None:
         self.calls, self.noise, self.seen = 0, torch.Generator().manual_seed(3), [0.0]
@@ -141,7 +141,7 @@ class Counting(Plain):
 
 
 class Centre(nn.Module):
-    """Takes a running mean off its inputs, which is no buffer; ``reads``: or only notes it."""
+    """Subtracts a running mean that is not a buffer. With ``reads=False``, it only records the mean."""
 
     def __init__(self, reads: bool = True) -> None:
         super().__init__()
@@ -182,7 +182,9 @@ def train(path: Path, task: weft.Task, pattern: Pattern, **more: Any) -> dict[st
     ],
     ids=["hook", "closure", "attribute", "state_dict", "localsgd", "gossip", "task", "model"],
 )
-def test_goes_on_after_a_stop(tmp_path: Path, make: Callable[[], weft.Task], pattern: Pattern, workers: int) -> None:
+def test_attributes_survive_a_resume(
+    tmp_path: Path, make: Callable[[], weft.Task], pattern: Pattern, workers: int
+) -> None:
     whole = train(tmp_path / "whole", make(), pattern, workers=workers)
     with pytest.raises(WeftError):
         train(tmp_path / "run", make(), pattern, workers=workers, save_every=4, faults=[raise_error(rank=0, step=6)])
@@ -191,7 +193,7 @@ def test_goes_on_after_a_stop(tmp_path: Path, make: Callable[[], weft.Task], pat
 
 
 class MadeLate(Plain):
-    """The object that has the average is made by a step, and a resumed run has none to give it back to."""
+    """Creates the averaging object during a step, so a resumed run has no object to restore it into."""
 
     def __init__(self, step: int = 1) -> None:
         self.step = step
@@ -230,12 +232,12 @@ def looked_at(task: weft.Task, pattern: Pattern) -> Facts:
         (Plain(), Sharded(), ""),
     ],
 )
-def test_the_plan_tells_what_begins_anew(task: weft.Task, pattern: Pattern, told: str) -> None:
+def test_plan_lists_state_that_a_resume_resets(task: weft.Task, pattern: Pattern, told: str) -> None:
     found = looked_at(task, pattern).unsaved
     assert re.search(told, found) if told else not found
 
 
-def test_what_only_a_later_step_makes_is_told_when_it_is_saved_and_after_a_resume(tmp_path: Path) -> None:
+def test_lazily_created_state_warns_on_save_and_on_resume(tmp_path: Path) -> None:
     with pytest.raises(WeftError):
         train(tmp_path, MadeLate(step=3), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
     weft.resume(tmp_path, task=MadeLate(step=3))
@@ -243,8 +245,8 @@ def test_what_only_a_later_step_makes_is_told_when_it_is_saved_and_after_a_resum
     assert len([text for text in told if "a resumed run resets it" in text]) == 2
 
 
-def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of another pattern, or an older version."""
+def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another pattern or an older version may have written the checkpoint."""
     monkeypatch.setattr(AllReduce, "capabilities", replace(AllReduce.capabilities, saves_attributes=False))
     with pytest.raises(WeftError):
         train(tmp_path, Counting(), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
@@ -256,7 +258,7 @@ def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.mark.unit
 @pytest.mark.parametrize(("task", "is_told"), [(Centred(), True), (Centred(reads=False), False), (Counting(), False)])
-def test_a_running_mean_that_is_no_buffer_is_told(task: weft.Task, is_told: bool) -> None:
+def test_warns_about_a_running_mean_that_is_not_a_buffer(task: weft.Task, is_told: bool) -> None:
     warnings = looked_at(task, AllReduce()).warnings
     assert any(re.search(r"model.0.mean.*register_buffer", text) for text in warnings) == is_told
     assert is_told or not warnings

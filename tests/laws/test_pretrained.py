@@ -1,4 +1,7 @@
-"""examples/fine_tune.py and docs/pretrained.md on tiny Hugging Face models: frozen parameters and adapters under each pattern. Nothing is downloaded."""
+"""examples/fine_tune.py and docs/pretrained.md: frozen parameters and adapters under each pattern.
+
+The tests use tiny Hugging Face models and download nothing.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """The working directory has a folder for each family of models, and texts.csv."""
+    """Change to a directory with texts.csv and a folder per model family."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HUB_OFFLINE", "1")
         pytest.importorskip("peft")
@@ -51,7 +54,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 def task_of(model: str, train: str) -> Any:
-    """With batches as dicts, which the plain loop takes."""
+    """Return the example's task, with batches converted to dicts for the reference loop."""
     task = runpy.run_path(EXAMPLE)["FineTune"](model, train, "texts.csv")
     collate = task.collate
     task.collate = lambda examples: dict(collate(examples))
@@ -91,7 +94,7 @@ def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
         ),
     ],
 )
-def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:
+def test_only_trainable_parameters_are_updated_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:
     result, task = run(model, train, pattern, tmp_path), task_of(model, train)
     got, first = final_parameters(tmp_path), train_plainly(task, steps=0, batch=8)
     trained = {n for n, p in task.model().named_parameters() if p.requires_grad}
@@ -103,8 +106,8 @@ def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pat
         assert distance(got, train_plainly(task, **LENGTH)) < 1e-9
     if model == "bert" and train != "all":
         frozen_bytes = sum(t.nbytes for n, t in first.items() if n not in trained)
-        at_start = 2 * frozen_bytes if pattern == "ps" else 0  # the server gives each worker the model
-        # In all steps together less travels than half a copy of them, unless they are gathered.
+        at_start = 2 * frozen_bytes if pattern == "ps" else 0  # the server sends the model to each worker
+        # The total traffic is less than half the size of the frozen parameters, unless they are all-gathered.
         assert (result.bytes_sent - at_start < frozen_bytes / 2) == (pattern != "sharded")
     if pattern == "tensor" and train == "lora":
         notes = "\n".join(json.loads((tmp_path / "plan.json").read_text())["notes"])
@@ -114,8 +117,8 @@ def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pat
 
 
 @pytest.mark.multiprocess
-def test_the_guide_gives_folders_that_compute_what_was_trained(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a checkpoint without a pooler, which is then random: an adapter that left it out would compute something else."""
+def test_models_exported_by_the_guide_reproduce_the_validation_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checkpoint has no pooler, so it is initialized randomly and the adapter must include it."""
     page = (ROOT / "docs" / "pretrained.md").read_text().replace(" examples/fine_tune.py", f" {shlex.quote(EXAMPLE)}")
     for command in re.findall(r"^\$ (.*)", page, re.MULTILINE):
         program, *args = shlex.split(command, comments=True)
@@ -136,7 +139,7 @@ def test_the_guide_gives_folders_that_compute_what_was_trained(monkeypatch: pyte
     assert not Path("my-adapter/model.safetensors").exists()
 
 
-def test_a_model_that_is_trained_without_its_dropout_is_told() -> None:
+def test_warns_about_training_a_model_in_eval_mode() -> None:
     import transformers
 
     model = transformers.AutoModel.from_pretrained("bert", hidden_dropout_prob=0.1)
@@ -145,7 +148,7 @@ def test_a_model_that_is_trained_without_its_dropout_is_told() -> None:
     assert not eval_mode_warning(model.eval().requires_grad_(False), "Mine")
 
 
-def test_the_default_texts_are_many_and_none_is_both_trained_on_and_held_out() -> None:
+def test_default_dataset_is_large_and_its_splits_are_disjoint() -> None:
     train, held_out = runpy.run_path(EXAMPLE)["FineTune"]().data()
     assert len(train) > 1000
     assert {label for _, label in held_out} == {0, 1, 2, 3}

@@ -1,4 +1,4 @@
-"""Whole federated runs with differential privacy or secure aggregation."""
+"""End-to-end federated runs with differential privacy or secure aggregation."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_a_resume_cannot_reset_or_change_the_budget(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize("level", ["example", "client"])
-def test_what_the_accounting_does_not_cover_is_withheld_or_labeled(tmp_path, level):
+def test_outputs_outside_the_privacy_accounting_are_withheld_or_labeled(tmp_path, level):
     arguments = ["hospitals", "-p", "federated", "-o", f"privacy={level}", "-o", "sample=3", "-o", "rounds=6"]
     done = weft_command(
         "run", *arguments, "--keep-best", "auc", "--cluster", "inprocess", "--run-dir", str(tmp_path), "--json"

@@ -1,4 +1,4 @@
-"""What a task replaces, freezes or wraps during training is followed by every pattern, as one process has it, or refused with the cause."""
+"""Tasks that replace, freeze or wrap tensors and optimizers equal one process, or are rejected with the cause."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EQUAL = 1e-9
 
 
 class Centre(nn.Module):
-    """Takes a running mean off its inputs, from step ``since`` on."""
+    """Subtracts a running mean, which it updates from step ``since`` on."""
 
     def __init__(self, how: str, since: int) -> None:
         super().__init__()
@@ -42,13 +42,13 @@ class Centre(nn.Module):
             if self.how == "in place":
                 self.before.copy_(self.mean)
                 self.mean.copy_(new)
-            else:  # one takes the other's tensor
+            else:  # rebinds one buffer to the other's tensor
                 self.before, self.mean = self.mean, new
         return centred
 
 
 class Wrapper(torch.optim.Optimizer):
-    """Two optimizers, each with groups of its own."""
+    """Wraps two optimizers, each with its own parameter groups."""
 
     def __init__(self, params: Iterable[nn.Parameter], shows: bool) -> None:
         params = list(params)
@@ -67,9 +67,9 @@ class Wrapper(torch.optim.Optimizer):
 
 
 class Drawn(NamedTuple):
-    buffers: str = "in place"  # how they are written to
-    since: int = 0  # steps before the first that writes to them
-    frozen: tuple[int, int] = (0, 0)  # from which step to which the first layer is not trained
+    buffers: str = "in place"  # how the buffers are updated
+    since: int = 0  # the number of steps before their first update
+    frozen: tuple[int, int] = (0, 0)  # the range of steps in which the first layer is frozen
     optimizer: str = "sgd"
 
 
@@ -126,7 +126,7 @@ def train(path: Path, drawn: Drawn, pattern: Pattern, **more: Any) -> dict[str, 
         Drawn("in place", since=0, frozen=(0, 4), optimizer="sgd"),
     ],
 )
-def test_allreduce_follows_all_of_it(tmp_path: Path, drawn: Drawn) -> None:
+def test_allreduce_equals_one_process(tmp_path: Path, drawn: Drawn) -> None:
     got = train(tmp_path, drawn, AllReduce())
     assert distance(got, one_process(drawn)) <= EQUAL
 
@@ -185,7 +185,7 @@ def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) 
         pytest.param("sharded", "thawed", "freezes parameter", marks=pytest.mark.multiprocess),
     ],
 )
-def test_other_patterns_reject_what_they_cannot_follow(tmp_path: Path, name: str, case: str, cause: str) -> None:
+def test_other_patterns_reject_unsupported_changes(tmp_path: Path, name: str, case: str, cause: str) -> None:
     pattern, more = PATTERNS[name]
     with pytest.raises(WeftError, match=cause):
         train(tmp_path, CASES[case], pattern, **more)
@@ -193,7 +193,7 @@ def test_other_patterns_reject_what_they_cannot_follow(tmp_path: Path, name: str
 
 @pytest.mark.ci
 @pytest.mark.parametrize("optimizer", rest_full(["wrapper", "wrapper that shows"]))
-def test_an_optimizer_with_others_inside_goes_on_after_a_stop(tmp_path: Path, optimizer: str) -> None:
+def test_nested_optimizers_survive_a_resume(tmp_path: Path, optimizer: str) -> None:
     drawn = Drawn(buffers="anew", optimizer=optimizer)
     with pytest.raises(WeftError):
         train(tmp_path, drawn, AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
@@ -202,7 +202,7 @@ def test_an_optimizer_with_others_inside_goes_on_after_a_stop(tmp_path: Path, op
 
 
 class Beside(Task):
-    """Its loss has a parameter that the model has not; ``given``: to the optimizer too."""
+    """The loss uses a parameter outside the model. With ``given``, the optimizer gets it too."""
 
     def __init__(self, given: bool = False, fixed: bool = False) -> None:
         super().__init__(Drawn(since=NEVER))
@@ -224,7 +224,7 @@ class Thaws(Task):
 
 
 class Replaces(Task):
-    """Gives its last layer another parameter at some step, or puts another layer there."""
+    """Replaces the last layer, or its weight, at step ``at``."""
 
     def __init__(self, what: str = "parameter", at: int = 3) -> None:
         super().__init__(Drawn(since=NEVER))
@@ -244,7 +244,7 @@ class Replaces(Task):
 @pytest.mark.parametrize(
     ("pattern", "what"), [(Sharded(), "parameter"), (Mesh(sharded=2), "module")], ids=["sharded", "mesh"]
 )
-def test_a_model_taken_apart_keeps_its_modules(tmp_path: Path, pattern: Pattern, what: str) -> None:
+def test_sharded_model_rejects_replaced_modules_and_parameters(tmp_path: Path, pattern: Pattern, what: str) -> None:
     with pytest.raises(WeftError, match=f"Replaces replaces {what} '3.*in place"):
         weft.run(
             Replaces(what, at=STEPS),
@@ -278,11 +278,11 @@ class Grows(Task):
         (Grows(Drawn(since=NEVER)), "changes the shape of buffer '0.mean'.*final shape"),
     ],
 )
-def test_what_nobody_would_train_or_save_is_told(tmp_path: Path, task: weft.Task, cause: str) -> None:
+def test_state_that_would_not_be_trained_or_saved_is_rejected(tmp_path: Path, task: weft.Task, cause: str) -> None:
     with pytest.raises(WeftError, match=f"(?s){cause}"):
         weft.run(task, workers=2, batch=EXAMPLES, steps=STEPS, cluster="inprocess", run_dir=tmp_path)
 
 
-def test_a_fixed_module_may_judge(tmp_path: Path) -> None:
-    """As a pretrained network in eval mode does in a perceptual loss."""
+def test_loss_can_use_an_external_module_in_eval_mode(tmp_path: Path) -> None:
+    """A perceptual loss uses a pretrained network in this way."""
     assert weft.run(Beside(fixed=True), workers=2, batch=EXAMPLES, steps=2, cluster="inprocess", run_dir=tmp_path)

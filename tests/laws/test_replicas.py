@@ -1,5 +1,7 @@
-"""Servers with copies: real processes that are killed, stopped, and woken; the result is that of a run in which nobody was (test_history.py draws such
-courses by the hundred, frame by frame)."""
+"""Replicated servers as real processes. The result after kills and freezes equals that of an undisturbed run.
+
+test_history.py simulates hundreds of such runs frame by frame.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ from weft.testing import drop, freeze, kill
     ("make", "workers", "servers", "replicas"), rest_full([(Odd, 3, 3, 2), (lambda: Regression("adamw"), 1, 3, 3)])
 )
 def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int, servers: int, replicas: int) -> None:
-    """Also with sparse rows, weights that some steps do not touch, and tied ones."""
+    """Includes sparse, conditionally unused and tied weights."""
     truth = train_plainly(make(), steps=STEPS, batch=17, run_seed=3)
     pattern = ParameterServer(servers=servers, replicas=replicas)
     assert distance(train(tmp_path, make(), workers, pattern, batch=17), truth) <= EQUAL
@@ -40,8 +42,8 @@ def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int,
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
-def test_a_killed_server_is_followed(tmp_path: Path) -> None:
-    """Nothing is lost, nothing restarted; the first of them led."""
+def test_killed_leader_fails_over(tmp_path: Path) -> None:
+    """No update is lost, and the run does not restart."""
     truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 17, "save_every": 4, "faults": [kill(rank=2, step=6)]}
     assert distance(train(tmp_path, Odd(), 2, ParameterServer(servers=3, replicas=2), **settings), truth) <= EQUAL
@@ -55,7 +57,7 @@ def test_a_killed_server_is_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_running_buffers_and_the_norm_survive_a_server(tmp_path: Path) -> None:
+def test_running_buffers_and_clipping_survive_a_failover(tmp_path: Path) -> None:
     truth = train_under(tmp_path / "all", AllReduce(clip_norm=0.05))
     settings: dict[str, Any] = {"dtype": "float64", "steps": 6, "batch": 24, "seed": 3, "run_dir": tmp_path / "run"}
     pattern = ParameterServer(servers=2, replicas=2, clip_norm=0.05)
@@ -64,7 +66,7 @@ def test_running_buffers_and_the_norm_survive_a_server(tmp_path: Path) -> None:
 
 
 class Slow(Regression):
-    """Long enough that a server is missed, followed, and back before the end."""
+    """Slow enough for a server to time out, be replaced and rejoin before the run ends."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
         time.sleep(0.06 if torch.is_grad_enabled() else 0.0)
@@ -72,15 +74,15 @@ class Slow(Regression):
 
 
 @pytest.mark.multiprocess
-def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path) -> None:
-    """And once it has copies again the other may go."""
+def test_frozen_server_fails_over_and_is_readmitted(tmp_path: Path) -> None:
+    """Once it holds replicas again, the run survives the loss of the other server."""
     truth = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2, detect_s=2.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=2, step=6)]}
     seen: list[str] = []
 
     def tend() -> None:
-        """Wakes it when it is followed, kills the other when both hold everything: the run has gone on since they were to."""
+        """Unfreeze server 2 after the failover. Kill server 3 once training has advanced with both replicas."""
         events, until = RunFolder(tmp_path / "run").events, time.monotonic() + 60
         while time.monotonic() < until and len(seen) < 2:
             time.sleep(0.05)
@@ -105,7 +107,7 @@ def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_where_all_copies_are_gone_the_run_ends_and_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
+def test_run_resumes_from_its_checkpoint_after_losing_all_replicas(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     faults = [kill(rank=2, step=6), kill(rank=3, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
@@ -117,7 +119,7 @@ def test_where_all_copies_are_gone_the_run_ends_and_goes_on_from_its_checkpoint(
 
 
 @pytest.mark.multiprocess
-def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
+def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
     """No server mistakes the loss of all workers for the end of the run."""
     faults = [drop(rank=0, step=6), drop(rank=1, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
@@ -128,7 +130,7 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Path) -> None:
-    """All steps are made, and what was learned is not lost: the end lies near that of one process, much nearer than if half of the way was gone."""
+    """All steps complete, and the result is closer to the reference than if half of them had been lost."""
     start, truth = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
     pattern = ParameterServer(servers=3, replicas=2, staleness="none", correction="rate", ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 60, "seed": 3, "run_dir": tmp_path / "run"}
@@ -140,7 +142,7 @@ def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Pa
 
 
 @pytest.mark.multiprocess
-def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path) -> None:
+def test_extrapolation_survives_a_failover(tmp_path: Path) -> None:
     truth, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3)
     pattern = ParameterServer(servers=3, replicas=2, staleness=1, ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=6)]}
@@ -148,7 +150,7 @@ def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_a_run_that_lost_a_server_is_stopped_and_resumed_with_any_number(tmp_path: Path) -> None:
+def test_run_that_lost_a_server_resumes_with_another_layout(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4}
     faults = [kill(rank=2, step=3), kill(rank=0, step=9), kill(rank=1, step=9)]
@@ -158,7 +160,7 @@ def test_a_run_that_lost_a_server_is_stopped_and_resumed_with_any_number(tmp_pat
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_replication_options_are_rejected() -> None:
     with pytest.raises(ConfigError, match="replicas=3.*servers=3"):
         ParameterServer(servers=2, replicas=3)
     with pytest.raises(ConfigError, match="replicas=0"):

@@ -53,7 +53,7 @@ from weft.testing import kill, raise_error
 
 EQUAL = 1e-9
 SLOWMO = Outer.presets["slowmo"]
-STEPS, SAVED = 8, 4  # within an epoch's whole batches, of which each worker has the same share
+STEPS, SAVED = 8, 4  # only full batches, which divide evenly among the workers
 JOB: dict[str, Any] = {
     "dtype": "float64",
     "batch": 24,
@@ -92,7 +92,7 @@ ALL = LAYOUTS | SGD_LAYOUTS
 
 
 class Split(Regression):
-    """Blocks, some of odd sizes, one frozen; outside them a parameter and a weight that has two names."""
+    """Unevenly sized blocks, one of them frozen, with a parameter and a tied weight outside the blocks."""
 
     def model(self) -> nn.Module:
         return SplitNet()
@@ -118,7 +118,7 @@ class SplitNet(nn.Module):
 
 
 def stop(run_dir: Path, pattern: Pattern, workers: int, task: weft.Task, at: int = SAVED + 2, **settings: Any) -> None:
-    faults = [raise_error(rank, step=at) for rank in range(workers)]  # of a server's, who does not would go on
+    faults = [raise_error(rank, step=at) for rank in range(workers)]  # under ps, any survivor would continue
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         weft.run(task, pattern, workers=workers, run_dir=run_dir, faults=faults, **JOB | settings)
     assert len(list((run_dir / "checkpoints").iterdir())) == 1
@@ -265,16 +265,19 @@ def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
         assert task.loss(each, batch).item() == pytest.approx(told, rel=1e-12)
 
 
-# -- what only one pattern has: on threads, which no split model can use
+# -- pattern-specific state (in threads, so without model parallelism)
 
 
-#: Of so few values all are sent, and nothing waits; the momentum is taken before it all the same.
+#: Sends all elements of small tensors and leaves no residual, but still applies momentum before compression.
 ALL_SENT = AllReduce(compress="topk:0.999999:full")
 INPROCESS: dict[str, Any] = {"cluster": "inprocess"}
 
 
 def train_with_momentum_before(taken: Collection[int]) -> dict[str, Tensor]:
-    """AdamW in one process, whose running mean of the gradients is taken before it in these steps: their squares are then of that."""
+    """Train with AdamW in one process, and apply the momentum before the optimizer in the steps ``taken``.
+
+    In those steps, the second moment is computed from the averaged gradient.
+    """
     task = Regression("adamw")
     seed(key_int(JOB["seed"], "data"))
     train, _ = task.data()
@@ -304,7 +307,7 @@ def train_with_momentum_before(taken: Collection[int]) -> dict[str, Tensor]:
 
 
 def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
-    """SGD does not care where its momentum is taken."""
+    """Return the reference parameters. For SGD, it does not matter where the momentum is applied."""
     if optimizer == "adamw":
         return train_with_momentum_before(taken)
     return train_plainly(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
@@ -327,7 +330,7 @@ def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
         keep=2,
     ),
 )
-def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
+def test_resume_moves_momentum_between_codec_and_optimizer(
     tmp_path: Path, optimizer: str, before: tuple[Pattern, int], after: tuple[Pattern, int]
 ) -> None:
     stop(tmp_path / "run", *before, Regression(optimizer), **INPROCESS)
@@ -341,7 +344,7 @@ def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> None:
-    """Adam divides by how many steps its mean has seen: those before the codec took it count."""
+    """Adam's bias correction must include the steps before the codec took over the momentum."""
     run_dir, task = tmp_path / "run", Regression("adamw")
     stop(run_dir, AllReduce(), 2, task, **INPROCESS | {"save_every": 2}, at=4)
     for pattern, at in [(ALL_SENT, 6), (None, 7), (AllReduce(), 8)]:
@@ -354,8 +357,8 @@ def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> Non
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("workers", [2])
-def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, workers: int) -> None:
-    """As with start=: each worker goes on with the optimizer that all had."""
+def test_resuming_allreduce_as_local_sgd_equals_post_local_sgd(tmp_path: Path, workers: int) -> None:
+    """As with ``start``, each worker continues from the shared optimizer state."""
     stop(tmp_path / "run", AllReduce(), 3, Regression("adamw"), **INPROCESS)
     pattern = LocalSGD(every=2, outer=Outer.presets["diloco"])
     weft.resume(tmp_path / "run", task=Regression("adamw"), pattern=pattern, workers=workers)
@@ -383,11 +386,11 @@ def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, 
         ((LocalSGD(every=2, outer=SLOWMO, compress="topk:1:full"), 2), {}),
     ],
 )  # fmt: skip
-def test_the_outer_momentum_goes_on_however_meetings_are_sent(
+def test_outer_momentum_survives_a_change_of_codec_or_islands(
     tmp_path: Path, before: tuple[Pattern, int], after: dict[str, Any]
 ) -> None:
-    """With equal shares an island of n is one worker with n times the batch: so is their number and layout no matter."""
-    task = Regression("plain")  # has no state that islands would keep for themselves
+    """With equal local batches, an island of n workers equals one worker with n times the batch size."""
+    task = Regression("plain")  # has no per-island optimizer state
     truth = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
     stop(tmp_path / "run", *before, task, **INPROCESS)
     weft.resume(tmp_path / "run", task=task, **after)
@@ -417,7 +420,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
         ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
     ], keep=2),
 )  # fmt: skip
-def test_what_is_left_behind_is_said_in_the_plan(
+def test_plan_lists_dropped_state(
     tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], says: list[str]
 ) -> None:
     stop(tmp_path / "run", *before, Regression(), **INPROCESS)
@@ -429,7 +432,7 @@ def test_what_is_left_behind_is_said_in_the_plan(
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(("compress", "options"), [("topk:0.05", {"accumulate": "2"}), ("bf16", {"compress": "int8"})])
-def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: dict[str, str]) -> None:
+def test_plan_does_not_mention_preserved_state(tmp_path: Path, compress: str, options: dict[str, str]) -> None:
     stop(tmp_path / "run", AllReduce(compress=compress), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern_options=options)
     notes = notes_of(tmp_path / "run")
@@ -441,7 +444,7 @@ def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: 
 
 
 @pytest.mark.full
-def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path: Path) -> None:
+def test_resume_keeps_unspecified_options_and_the_latest_pattern(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     pattern = LocalSGD(every=2, outer=SLOWMO, within=AllReduce(accumulate=2))
     stop(run_dir, pattern, 2, Regression(), **INPROCESS | {"save_every": 2}, at=4)
@@ -472,7 +475,7 @@ def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_another_pattern_trains_by_the_same_recipe(
+def test_training_options_carry_over_to_another_pattern(
     before: Pattern, name: str, options: dict[str, Any], after: Pattern
 ) -> None:
     config = make_config(Regression(), before, "local", {}, {}, 24, 2, partition="shuffle")
@@ -481,7 +484,7 @@ def test_another_pattern_trains_by_the_same_recipe(
     assert not notes
 
 
-def test_what_another_pattern_has_no_option_for_is_said() -> None:
+def test_options_that_the_new_pattern_lacks_are_noted() -> None:
     config = make_config(Regression(), AllReduce(clip_norm=0.5), "local", {}, {}, 24, 2, partition="shuffle")
     assert with_pattern(config, "federated", {})[1] == [
         "clip_norm=0.5 no longer applies, because federated has no such option."
@@ -489,7 +492,7 @@ def test_what_another_pattern_has_no_option_for_is_said() -> None:
 
 
 @pytest.mark.full
-def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
+def test_report_diff_and_events_handle_a_pattern_change(tmp_path: Path) -> None:
     stop(tmp_path / "run", LocalSGD(every=2), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern="allreduce", workers=3)
     page = write_report(tmp_path / "run").read_text()
@@ -501,7 +504,7 @@ def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path) -> None:
+def test_automatic_choices_are_reset_on_a_pattern_change(tmp_path: Path) -> None:
     stop(tmp_path / "run", AllReduce(compress="auto"), 2, Regression(), **INPROCESS | {"balance": "auto"})
     assert weft.resume(tmp_path / "run", task=Regression(), pattern="localsgd").steps == STEPS
     config = RunFolder(tmp_path / "run").config()
@@ -525,7 +528,7 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
         ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "Remove --balance"),
     ],
 )
-def test_what_cannot_be_is_refused_and_changes_nothing(
+def test_invalid_resume_is_rejected_and_keeps_the_config(
     tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str
 ) -> None:
     stop(tmp_path / "run", AllReduce(), 2, Regression(), **INPROCESS)
@@ -559,7 +562,7 @@ ANOTHER = (
         for after, tier, cluster in [("allreduce-2", "smoke", "inprocess"), ("sharded-2", "full", "local")]
     ],
 )
-def test_another_model_is_refused_by_what_differs(tmp_path: Path, after: str, cluster: str) -> None:
+def test_different_model_is_rejected_with_the_differences(tmp_path: Path, after: str, cluster: str) -> None:
     run_dir = tmp_path / "run"
     stop(run_dir, AllReduce(), 2, Split(), cluster=cluster)
     pattern, workers = ALL[after]
@@ -570,7 +573,7 @@ def test_another_model_is_refused_by_what_differs(tmp_path: Path, after: str, cl
 
 
 @pytest.mark.full
-def test_too_little_memory_is_refused_and_the_run_can_still_go_on(
+def test_insufficient_memory_is_rejected_and_the_run_stays_resumable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_dir = tmp_path / "run"

@@ -1,5 +1,7 @@
-"""Models that use their blocks several times, under activation checkpoints of either kind and within one another: a split model equals one process,
-or is refused before training."""
+"""Models that reuse blocks under nested reentrant and non-reentrant activation checkpoints.
+
+A model-parallel run equals one process, or is rejected before training.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 
 EQUAL = 1e-9
-NETS = 8  # in one model: a run tries them all
+NETS = 8  # random subnetworks per model, so that one run covers them all
 
 pytestmark = pytest.mark.full
 
@@ -36,7 +38,7 @@ class Block(nn.Module):
         return x + self.down(torch.tanh(self.up(x)))
 
 
-#: A block by number, or several such steps in a row.
+#: A checkpointing mode, with a block index or a nested sequence of steps.
 Step = tuple[str, "int | Sequence[Step]"]
 
 
@@ -48,7 +50,7 @@ def draw_steps(rng: random.Random, depth: int = 2) -> list[Step]:
 
 
 class Net(nn.Module):
-    """Two blocks, used as drawn."""
+    """Calls two blocks in a seeded random sequence."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -85,7 +87,7 @@ class Reused(Regression):
 
 
 class Boxed(Reused):
-    """The model returns an object of the task's own, in which torch sees no tensor."""
+    """The model returns a custom object, in which torch cannot find the tensor."""
 
     def model(self) -> nn.Module:
         class Box:
@@ -108,15 +110,13 @@ class Boxed(Reused):
     [(Boxed, Sharded()), (Reused, Sharded(accumulate=3, reshard=False))],
     ids=["opaque output", "accumulated and kept gathered"],
 )
-def test_blocks_used_again_under_checkpoints_equal_one_process(
-    tmp_path: Path, task: type[weft.Task], pattern: Pattern
-) -> None:
+def test_reused_checkpointed_blocks_equal_one_process(tmp_path: Path, task: type[weft.Task], pattern: Pattern) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "seed": 3, "cluster": "local"}
     run = weft.run(task(), pattern=pattern, workers=2, run_dir=tmp_path / "run", **settings)
     truth = train_plainly(task(), steps=3, batch=24, run_seed=3)
     assert distance(final_parameters(run.run_dir), truth) <= EQUAL
 
 
-def test_a_pipeline_refuses_them_before_training() -> None:
+def test_pipeline_rejects_reused_blocks_before_training() -> None:
     with pytest.raises(TaskError, match="a pipeline needs"):
         prepare(Reused(), Pipeline(), workers=2)

@@ -1,4 +1,7 @@
-"""A parameter server where something gives out: memory, the disk, a member at a bad moment. It is named, nothing of the run is lost, and resume works."""
+"""A parameter server that runs out of memory or disk space, or loses a process at a critical moment.
+
+Errors name the cause, no progress is lost, and the run can resume.
+"""
 
 from __future__ import annotations
 
@@ -48,17 +51,17 @@ def first_to_come(mark: Path) -> bool:
 
 
 def saved_steps(run_dir: Path) -> list[int]:
-    """Of checkpoints that are whole."""
+    """Verify all checkpoints and return their steps."""
     found = sorted((run_dir / "checkpoints").glob("step-*"))
     assert [verify(path) for path in found] == [[]] * len(found)
-    return [step_of(path) for path in found]  # of one step there may be two
+    return [step_of(path) for path in found]  # a step may have two checkpoints
 
 
 # -- memory
 
 
 def beyond_the_limit() -> None:
-    """All that this process has is all that it gets."""
+    """Limit the address space to its current size, and then allocate more."""
     now = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     resource.setrlimit(resource.RLIMIT_AS, (now, resource.RLIM_INFINITY))
     torch.empty(1 << 30, dtype=torch.uint8)
@@ -80,7 +83,7 @@ SHORTAGES: dict[str, tuple[Callable[[], None], str]] = {
 
 
 class Hungry(Regression):
-    """The first server to make so many updates has no memory for the last of them."""
+    """The first server that reaches update ``at`` runs out of memory."""
 
     def __init__(self, mark: Path, how: str, at: int = 6) -> None:
         super().__init__()
@@ -103,7 +106,7 @@ class HungrySGD(torch.optim.SGD):
 
 
 @pytest.mark.multiprocess
-def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_server_out_of_memory_fails_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     with pytest.raises(MemberFailed) as caught:
         train(tmp_path, Hungry(tmp_path / "mark", "limit"), 2, ParameterServer(servers=2), **LOCAL)
     assert re.match(r"Server [23] failed after step \d+: ", caught.value.message)
@@ -115,8 +118,8 @@ def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth
 
 
 @pytest.mark.multiprocess
-def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Tensor]) -> None:
-    """It is told of, and why."""
+def test_replicated_server_out_of_memory_fails_over(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+    """An event reports the server and the cause."""
     pattern = ParameterServer(servers=2, replicas=2)
     found = train(tmp_path, Hungry(tmp_path / "mark", "numpy"), 2, pattern, **LOCAL)
     assert distance(found, truth) <= EQUAL
@@ -126,8 +129,8 @@ def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Te
 
 
 @pytest.mark.multiprocess
-def test_all_servers_without_memory_end_the_run_and_one_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
-    """What is too large for one is too large for who follows it."""
+def test_all_servers_out_of_memory_fail_the_run_and_one_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+    """An allocation that fails on the leader also fails on its successor."""
 
     class Insatiable(Hungry):
         def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -145,7 +148,7 @@ def test_all_servers_without_memory_end_the_run_and_one_is_named(tmp_path: Path,
 
 
 class FillAfter:
-    """Leaves less on a disk than the next checkpoint takes."""
+    """Fills the disk after the checkpoint of ``step``, so that the next one does not fit."""
 
     def __init__(self, disk: Path, step: int) -> None:
         self.disk, self.step = disk, step
@@ -161,13 +164,13 @@ class FillAfter:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, of 1 MB."""
+    """A 1 MB file system."""
     with small(tmp_path / "disk", "1m") as place:
         yield place
 
 
 class Held(Roomy):
-    """What is done before a step waits until the one who fills the disk has done so."""
+    """After the first checkpoint, waits until the observer has filled the disk."""
 
     def __init__(self, ballast: Path) -> None:
         super().__init__()
@@ -201,11 +204,11 @@ def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: P
     assert distance(final_parameters(disk / "run"), truth) <= EQUAL
 
 
-# -- a bad moment
+# -- failures at critical moments
 
 
 class Evaluated(Regression):
-    """``strike`` is called by the first member to begin its part of an evaluation. Servers evaluate nothing."""
+    """The first worker that starts evaluating kills itself, or ``server``. Servers do not evaluate."""
 
     def __init__(self, mark: Path, server: int | None = None) -> None:
         super().__init__()
@@ -223,7 +226,7 @@ class Evaluated(Regression):
 
 
 def member(folder: Path, number: int) -> int:
-    """Its process."""
+    """Wait until a worker or server has started, and return its PID."""
     until = time.monotonic() + WAIT_S
     while time.monotonic() < until:
         for event in events_of(folder / "run", "started"):
@@ -235,10 +238,8 @@ def member(folder: Path, number: int) -> int:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("replicas", "server"), [(1, None), (2, 2)], ids=["worker", "leader"])
-def test_one_that_is_killed_during_an_evaluation(
-    tmp_path: Path, truth: dict[str, Tensor], replicas: int, server: int | None
-) -> None:
-    """Its part is done by another, or for another: the metrics are those of a run in which nobody was."""
+def test_kill_during_an_evaluation(tmp_path: Path, truth: dict[str, Tensor], replicas: int, server: int | None) -> None:
+    """Another process takes over, and the metrics equal those of an undisturbed run."""
     pattern = ParameterServer(servers=2, replicas=replicas)
     settings: dict[str, Any] = {"workers": 3, "steps": STEPS, "seed": 3, "dtype": "float64", "eval_every": 4} | LOCAL
     calm = weft.run(Regression(), pattern, run_dir=tmp_path / "calm", **settings)
@@ -252,7 +253,7 @@ def test_one_that_is_killed_during_an_evaluation(
 
 
 class AtSave(Regression):
-    """``kill`` or ``stop``: when a server's state is taken for the first time."""
+    """Kills a process or stops the run when a server first collects its state for a checkpoint."""
 
     def __init__(self, folder: Path, what: str, number: int = -1) -> None:
         super().__init__()
@@ -265,7 +266,7 @@ class AtSave(Regression):
         if (self.folder / "run" / "events.jsonl").exists() and first_to_come(self.folder / "struck"):
             if self.what == "stop":
                 os.kill(int((self.folder / "launcher").read_text()), signal.SIGINT)
-                time.sleep(1.0)  # until it is here as well
+                time.sleep(1.0)  # until the stop request reaches this process
             else:
                 os.kill(member(self.folder, self.number), signal.SIGKILL)
                 time.sleep(0.3)
@@ -283,7 +284,7 @@ class Striking(torch.optim.lr_scheduler.CosineAnnealingLR):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("replicas", "who"), [(1, 0), (2, 2)], ids=["worker", "leader"])
-def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int, who: int) -> None:
+def test_kill_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int, who: int) -> None:
     task, pattern = AtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
     assert distance(train(tmp_path, task, 2, pattern, **LOCAL), truth) <= EQUAL
     assert (tmp_path / "struck").exists()
@@ -292,7 +293,7 @@ def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tenso
 
 
 @pytest.mark.multiprocess
-def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_stop_during_a_save(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
     task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=1)
     with pytest.raises(weft.Interrupted, match="weft resume"):
@@ -305,7 +306,7 @@ def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor
 
 
 @pytest.mark.multiprocess
-def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: Path) -> None:
+def test_stop_during_the_final_save_lets_the_run_finish(tmp_path: Path) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
     task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=2)
     train(tmp_path, task, 2, pattern, **LOCAL | {"save_every": 0})
@@ -314,9 +315,7 @@ def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_checkpoint(
-    tmp_path: Path, truth: dict[str, Tensor]
-) -> None:
+def test_frozen_unreplicated_server_is_named_and_the_run_resumes(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=3, step=6)]}
     with pytest.raises(MemberFailed, match="Server 3 failed.*(no heartbeat|stopped)"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), **settings)
@@ -325,7 +324,7 @@ def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_ch
 
 
 class Idler(Regression):
-    """The second time that worker 0 is at work the other, which has done its share and waits, is frozen. Worker 0 computes so slowly that it is seen."""
+    """In its second step, worker 0 waits until worker 1 is idle, and then freezes it."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
@@ -343,7 +342,7 @@ class Idler(Regression):
 
 
 @pytest.mark.multiprocess
-def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path) -> None:
+def test_training_continues_without_a_worker_frozen_while_idle(tmp_path: Path) -> None:
     class Steady(Idler, Constant):
         pass
 
@@ -355,8 +354,8 @@ def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path) -> N
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("replicas", rest_full([1, 2]))
-def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: Path, replicas: int) -> None:
-    """As if it had been killed between its last save and its result."""
+def test_resume_after_the_last_step_only_evaluates(tmp_path: Path, replicas: int) -> None:
+    """Simulates a kill between the last checkpoint and writing the result."""
     pattern = ParameterServer(servers=2, replicas=replicas)
     settings: dict[str, Any] = {
         "workers": 2,
@@ -376,7 +375,7 @@ def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: 
 
 
 @pytest.mark.multiprocess
-def test_running_buffers_go_to_allreduce_and_back(tmp_path: Path) -> None:
+def test_running_buffers_survive_resuming_as_allreduce_and_back(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "seed": 3, "workers": 3, **LOCAL}
     weft.run(Normed(), AllReduce(), run_dir=tmp_path / "all", **settings)
     pattern = ParameterServer(servers=2, replicas=2)
@@ -390,11 +389,11 @@ def test_running_buffers_go_to_allreduce_and_back(tmp_path: Path) -> None:
     assert distance(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "all")) <= EQUAL
 
 
-# -- half of a push
+# -- partial pushes
 
 
 class Halfway(Constant):
-    """The first worker to compute its third share dies after it has pushed to the first server, before or while it pushes to the second."""
+    """The first worker to reach its third local batch dies before or during its push to the second server."""
 
     def __init__(self, mark: Path, within: bool, width: int = 16) -> None:
         super().__init__()
@@ -404,16 +403,16 @@ class Halfway(Constant):
         return nn.Sequential(nn.Linear(6, self.width), nn.Tanh(), nn.Linear(self.width, 1))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        self.calls += model.training  # the preflight tries it in evaluation, too
+        self.calls += model.training  # the preflight also calls the loss in eval mode
         if self.calls == 3 and first_to_come(self.mark):
             send = worker.ServerConnection.send
 
             def dying(connection: worker.ServerConnection, server: int, message: Any, payload: Any = ()) -> Any:
                 if isinstance(message, messages.Push) and message.shard == 1:
-                    if self.within:  # as much of it as the kernel takes
+                    if self.within:  # send only what fits in the socket buffer
                         send(connection, server, message, payload)
                         assert connection.endpoint._num_queued(server), "all of it went: it is no half"  # type: ignore[attr-defined]
-                    time.sleep(0.2)  # what went to the first server is there
+                    time.sleep(0.2)  # let the push to the first server arrive
                     os.kill(os.getpid(), signal.SIGKILL)
                 return send(connection, server, message, payload)
 
@@ -426,10 +425,8 @@ class Halfway(Constant):
     ("link", "options"),
     [pytest.param("tcp", {}, marks=pytest.mark.smoke), ("shm", {"replicas": 2, "staleness": 2, "correction": "none"})],
 )
-def test_a_worker_that_is_killed_between_its_pushes_leaves_no_half(
-    tmp_path: Path, link: str, options: dict[str, Any]
-) -> None:
-    """The gradient depends on its examples only: what is missed, or counted twice, on one of the servers shows."""
+def test_kill_between_pushes_leaves_no_partial_update(tmp_path: Path, link: str, options: dict[str, Any]) -> None:
+    """Gradients depend only on the examples, so a lost or repeated push to either server changes the result."""
     task = Halfway(tmp_path / "mark", within=False)
     truth = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, task, 3, ParameterServer(servers=2, **options), link=link, **LOCAL)
@@ -438,10 +435,10 @@ def test_a_worker_that_is_killed_between_its_pushes_leaves_no_half(
 
 
 @pytest.mark.multiprocess
-def test_a_worker_that_is_killed_within_a_push_leaves_no_half(tmp_path: Path) -> None:
-    """16 MB to each server, of which a part is there."""
+def test_kill_during_a_push_leaves_no_partial_update(tmp_path: Path) -> None:
+    """Each push has 16 MB, of which only a part arrives."""
     task = Halfway(tmp_path / "mark", within=True, width=500_000)
-    (spared := tmp_path / "spared").touch()  # this process: nobody is first there
+    (spared := tmp_path / "spared").touch()  # an existing marker disables the kill in this process
     truth = train_plainly(Halfway(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
     pattern, settings = (
         ParameterServer(servers=2, staleness=0, correction="none"),

@@ -1,4 +1,7 @@
-"""Servers that are killed and started anew: real processes. With copies nothing of the run is lost; without, it goes on from its newest checkpoint by itself."""
+"""Server processes that are killed and restarted.
+
+With replicas, no progress is lost. Without them, the run restarts from its latest checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def long_truth() -> dict[str, Tensor]:
 
 
 class Unhurried(Regression):
-    """A step takes long until ``done`` is there: what is to happen meanwhile has the time."""
+    """Trains slowly until the file ``done`` exists, which leaves time for the faults."""
 
     def __init__(self, done: Path) -> None:
         super().__init__()
@@ -48,20 +51,20 @@ class Unhurried(Regression):
 
 
 class Watcher(Silent):
-    """Sees each event as the launcher does."""
+    """Passes each event to a callback."""
 
     def __init__(self, see: Callable[[Event], None]) -> None:
         self.on_event = see  # type: ignore[method-assign]
 
 
 class Hunter:
-    """Kills the servers in turn: the next one when updates were made that need all copies."""
+    """Kills the servers in turn, each after a few fully replicated updates."""
 
     def __init__(self, done: Path, order: list[int], copies: int = 2) -> None:
         self.done, self.order, self.copies = done, order, copies
         self.pids: dict[int, int] = {}
-        self.step = 0  # that was told of
-        self.whole_at: int | None = 0  # the step at which all were to have copies
+        self.step = 0  # the latest reported step
+        self.whole_at: int | None = 0  # the step at which full replication was restored
 
     def __call__(self, event: Event) -> None:
         if event.kind == "started":
@@ -93,8 +96,8 @@ def test_both_servers_are_killed_in_turn_five_times(tmp_path: Path, long_truth: 
     assert not events_of(tmp_path / "run", "restarted")
 
 
-def test_all_but_one_are_killed_at_once(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
-    """And come back one after the other."""
+def test_all_servers_but_one_are_killed_at_once(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
+    """They rejoin one at a time."""
 
     class Pair(Hunter):
         def strike(self) -> None:
@@ -108,8 +111,8 @@ def test_all_but_one_are_killed_at_once(tmp_path: Path, long_truth: dict[str, Te
     assert sorted(e.member for e in events_of(tmp_path / "run", "back")) == [2, 3]
 
 
-def test_who_joined_goes_on_with_servers_that_were_started_anew(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
-    """They do not know where it is: it comes to them."""
+def test_joined_worker_reconnects_to_restarted_servers(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
+    """The servers do not know the worker's address, so the worker must connect to them."""
     hunter = Hunter(tmp_path / "done", [1, 2])
     hunter.whole_at = None
     with ThreadPoolExecutor(1) as pool:
@@ -131,7 +134,7 @@ def test_who_joined_goes_on_with_servers_that_were_started_anew(tmp_path: Path, 
 
 
 class Doomed(Unhurried):
-    """Once ``cursed`` is there, who builds a model dies of it."""
+    """Kills any process that builds the model once the file ``cursed`` exists."""
 
     def model(self) -> nn.Module:
         if self.done.with_name("cursed").exists():
@@ -139,8 +142,8 @@ class Doomed(Unhurried):
         return super().model()
 
 
-def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
-    """In words, and the other goes on."""
+def test_crash_looping_server_is_no_longer_restarted(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
+    """The run warns and continues with the other server."""
 
     def see(event: Event) -> None:
         if event.kind == "left":
@@ -168,7 +171,7 @@ def test_without_replicas_the_run_restarts_from_its_checkpoint(tmp_path: Path) -
     assert restarted.values["reason"].startswith("server 2: killed by SIGKILL")
 
 
-def test_where_all_copies_are_gone_it_does_so_too(tmp_path: Path) -> None:
+def test_run_restarts_after_losing_all_replicas(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"save_every": 4, "faults": [kill(rank=2, step=6), kill(rank=3, step=6)]}
     assert (

@@ -1,4 +1,4 @@
-"""Models that mark their parameters, or write to them and to buffers in forward: equal to one process, or told before training."""
+"""Models that write to parameters or buffers in forward equal one process, or get a warning or an error."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Spectral(Regression):
         pytest.param("allreduce", {"accumulate": 2}, marks=pytest.mark.unit),
     ],
 )
-def test_buffers_that_each_micro_batch_moves_are_told(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
+def test_warns_about_buffers_updated_per_microbatch(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="weight_u.*once per micro-batch"):
         off(Spectral(), pattern, tmp_path, **options)
 
@@ -65,12 +65,12 @@ class Taught(Regression):
         return WithTeacher()
 
 
-def test_assigning_data_is_refused_where_tensors_are_cut() -> None:
+def test_tensor_parallelism_rejects_assignment_to_data() -> None:
     with pytest.raises(Incompatible, match=r"assigns to the \.data"):
         prepare(Taught(), weft.Tensor(), workers=2)
 
 
-def test_writes_that_are_the_same_for_all_batches_need_no_word(tmp_path: Path) -> None:
+def test_batch_independent_writes_do_not_warn(tmp_path: Path) -> None:
     with warnings.catch_warnings(action="error", category=UserWarning):
         assert off(Taught(), "allreduce", tmp_path) < EQUAL
 
@@ -93,7 +93,7 @@ class Centred(Regression):
 
 
 @pytest.mark.unit
-def test_a_parameter_that_the_first_batch_sets_is_told(tmp_path: Path) -> None:
+def test_warns_about_data_dependent_initialization(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match=r"'2\.mean' from the examples"), pytest.raises(MemberFailed):
         off(Centred(), "allreduce", tmp_path)
 

@@ -34,7 +34,7 @@ LAYOUTS = {
 
 
 class Normed(torch.optim.Optimizer):
-    """Looks at each parameter as a whole: it keeps one number of it (NovoGrad's), reads another (LARS's), and one as large as the parameter."""
+    """Uses per-tensor norms, as NovoGrad and LARS do. Its state has a scalar and a full-size moment."""
 
     def __init__(self, params: Iterable[nn.Parameter]) -> None:
         super().__init__(params, {"lr": 0.01})
@@ -57,9 +57,7 @@ class ByNorm(Wide):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("layout", ["pipeline", "sharded x tensor"])
-def test_an_optimizer_that_looks_at_whole_parameters_sees_them_whole_also_when_it_goes_on(
-    tmp_path: Path, layout: str
-) -> None:
+def test_layerwise_optimizer_sees_full_parameters_before_and_after_resume(tmp_path: Path, layout: str) -> None:
     pattern, workers = LAYOUTS[layout]
     with pytest.raises(MemberFailed):
         train(tmp_path / "run", ByNorm(), pattern, workers, save_every=2, faults=[kill(rank=1, step=4)])
@@ -69,7 +67,7 @@ def test_an_optimizer_that_looks_at_whole_parameters_sees_them_whole_also_when_i
 
 
 @pytest.mark.multiprocess
-def test_bf16_is_within_its_error(tmp_path: Path) -> None:
+def test_bf16_is_within_tolerance(tmp_path: Path) -> None:
     """The run itself fails if a gradient differs from one process's by more than the plan allows."""
     pattern = Mesh(sharded=2, tensor=2, autocast="bf16")
     train(tmp_path / "run", Wide(), pattern, 4, dtype="float32", steps=2, check_equivalence=2)
@@ -78,7 +76,7 @@ def test_bf16_is_within_its_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_dropout_is_that_of_data_parallelism(tmp_path: Path) -> None:
+def test_dropout_equals_data_parallelism(tmp_path: Path) -> None:
     """Data-parallel ranks sample different masks. Tensor-parallel ranks sample one mask and each use their slice."""
     truth = train(tmp_path / "plain", Dropped(), weft.AllReduce(), 2)
     assert distance(train(tmp_path / "run", Dropped(), Mesh(data=2, tensor=2), 4), truth) <= EQUAL
@@ -98,7 +96,7 @@ def test_sequence_parallelism_changes_neither_dropout_nor_validation(tmp_path: P
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("layout", ["sharded", "tensor x pipeline"])
-def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layout: str) -> None:
+def test_error_names_the_frozen_worker_and_not_those_waiting(tmp_path: Path, layout: str) -> None:
     pattern, workers = LAYOUTS[layout]
     last = workers - 1
     with pytest.raises(MemberFailed, match=f"Worker {last} failed") as caught:
@@ -117,6 +115,8 @@ def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layou
         ({"cluster": "inprocess"}, Incompatible, "needs one process per worker"),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str) -> None:
+def test_incompatible_settings_are_rejected(
+    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str
+) -> None:
     with pytest.raises(kind, match=says):
         weft.run(Regression(), workers=3, run_dir=tmp_path / "run", **{"pattern": Sharded()} | settings)

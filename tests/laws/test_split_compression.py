@@ -1,4 +1,4 @@
-"""What copies of a part of a model exchange can be compressed: as AllReduce's, of each worker's own part."""
+"""Gradient compression between the data-parallel replicas of a model-parallel run."""
 
 from __future__ import annotations
 
@@ -39,16 +39,19 @@ def compressed(layout: str, compress: str, **options: Any) -> SplitPattern:
     return dataclasses.replace(LAYOUTS[layout], compress=compress, **options)
 
 
-# -- laws
+# -- equivalence and resume
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("compress", "clip_norm"), [("int8", 0.05)])
-def test_of_whole_parameters_it_is_allreduce_by_the_same_codec(
+def test_compressed_pipeline_equals_allreduce_with_the_same_codec(
     tmp_path: Path, compress: str, clip_norm: float | None
 ) -> None:
-    """Stages hold whole parameters, and each of these codecs looks at one, or at 1024 numbers of it, by itself. What is clipped is what came out. Not PowerSGD:
-    it begins with random columns, and draws them for all that a worker compresses."""
+    """Stages hold full parameters, and the codec treats each tensor, or block of 1024 elements, independently.
+
+    Clipping applies to the decoded gradient. PowerSGD would differ, because it samples its initial columns for all of a
+    worker's tensors together.
+    """
     plain = train(tmp_path / "plain", Broad("plain"), AllReduce(compress=compress, clip_norm=clip_norm), 2)
     got = train(tmp_path / "run", Broad("plain"), compressed("data x pipeline", compress, clip_norm=clip_norm), 4)
     assert distance(got, plain) <= EQUAL
@@ -71,7 +74,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [(AllReduce(compress="topk:0.05"), 2), (Sharded(replicas=2, compress="topk:0.05"), 4)],
     ids=["allreduce", "sharded"],
 )
-def test_another_layout_goes_on_without_what_waited_and_says_so(
+def test_layout_change_drops_the_residual_and_notes_it(
     tmp_path: Path, killed: Path, pattern: Pattern, workers: int
 ) -> None:
     shutil.copytree(killed, tmp_path / "run")
@@ -81,7 +84,7 @@ def test_another_layout_goes_on_without_what_waited_and_says_so(
 
 
 @pytest.mark.multiprocess
-def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path: Path) -> None:
+def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
     with pytest.raises(MemberFailed):
         train(tmp_path / "run", Broad(), pattern, 4, save_every=4, steps=10, faults=[kill(rank=1, step=7)])
@@ -94,11 +97,11 @@ def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path
     assert before.pipeline == after.pipeline
 
 
-# -- what it takes
+# -- replicated parameters
 
 
 class Telling(Broad):
-    """Of a matrix that is not cut, and large enough to be compressed."""
+    """Prints the sum of a replicated weight that is large enough to compress."""
 
     def model(self) -> nn.Module:
         model = BroadNet()
@@ -111,7 +114,7 @@ class Telling(Broad):
 
 
 @pytest.mark.multiprocess
-def test_what_is_not_cut_stays_the_same_on_all_workers(tmp_path: Path) -> None:
+def test_replicated_parameters_stay_equal_on_all_workers(tmp_path: Path) -> None:
     train(tmp_path / "run", Telling(), compressed("data x tensor", "topk:0.05"), 4, steps=12)
     logs = [(tmp_path / "run" / "logs" / f"worker-{k}.log").read_text().splitlines() for k in range(4)]
     told = [[line for line in log if line.startswith("whole:")] for log in logs]
@@ -119,8 +122,8 @@ def test_what_is_not_cut_stays_the_same_on_all_workers(tmp_path: Path) -> None:
     assert all(lines[-12:] == told[0][-12:] for lines in told)
 
 
-def test_what_several_workers_hold_alike_travels_whole() -> None:
-    """Beside different neighbours each would choose other numbers of it, and copies of one parameter would part."""
+def test_duplicated_parameters_are_sent_uncompressed() -> None:
+    """Each worker would select different elements, depending on its other tensors, and the copies would diverge."""
     facts = facts_of(tensor=2, microbatches=8)
     assert facts.tensor is not None
     assert facts.pipeline is not None
@@ -136,7 +139,7 @@ def test_what_several_workers_hold_alike_travels_whole() -> None:
         assert pattern.split(facts, 8 if len(several) == 2 else 4).duplicated_params == several
 
 
-# -- refusals
+# -- invalid options
 
 
 @pytest.mark.parametrize(
@@ -161,7 +164,7 @@ def test_what_several_workers_hold_alike_travels_whole() -> None:
         ("pipeline", {"compress": "int8"}, ConfigError, "compress"),
     ],
 )
-def test_what_would_be_swallowed_is_refused(
+def test_unsupported_or_ineffective_compression_is_rejected(
     tmp_path: Path, pattern: str, options: dict[str, Any], kind: type[WeftError], says: str
 ) -> None:
     with pytest.raises(kind, match=says):

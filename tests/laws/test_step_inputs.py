@@ -1,4 +1,4 @@
-"""An optimizer whose step goes by more than gradients does what it does in one process, or is refused: a rate by the loss, a counter, random numbers."""
+"""Optimizer steps that depend on the loss, a counter or random numbers equal one process, or are rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Langevin(torch.optim.SGD):
 
 
 class Task(weft.Task):
-    """``rate``: what a hook sets the learning rate by."""
+    """``rate`` selects the quantity from which a hook computes the learning rate."""
 
     def __init__(self, rate: str = "") -> None:
         self.rate, self.last, self.calls = rate, 0.0, 0
@@ -82,18 +82,18 @@ def train(path: Path, rate: str, pattern: Pattern, **more: Any) -> dict[str, Ten
 @pytest.mark.parametrize(
     "pattern", rest_full([AllReduce(), LocalSGD(every=1), ParameterServer()]), ids=lambda p: p.name
 )
-def test_the_noise_of_a_step_is_that_of_one_process(tmp_path: Path, pattern: Pattern) -> None:
+def test_optimizer_noise_equals_one_process(tmp_path: Path, pattern: Pattern) -> None:
     one = train(tmp_path / "one", "", AllReduce(), workers=1)
     assert distance(train(tmp_path / "two", "", pattern), one) < 1e-9
 
 
-def test_copies_of_a_shard_are_given_the_same_noise(tmp_path: Path) -> None:
-    """As one server alone has it: a part of the model has its own."""
+def test_replicas_of_a_shard_sample_the_same_noise(tmp_path: Path) -> None:
+    """Each shard has its own noise, which does not depend on the number of replicas."""
     alone = train(tmp_path / "alone", "", ParameterServer(servers=2))
     assert distance(train(tmp_path / "copied", "", ParameterServer(servers=2, replicas=2)), alone) < 1e-9
 
 
-def test_a_rate_by_the_number_of_calls_is_that_of_one_process(tmp_path: Path) -> None:
+def test_learning_rate_from_a_call_counter_equals_one_process(tmp_path: Path) -> None:
     one = train(tmp_path / "one", "calls", AllReduce(), workers=1)
     assert distance(train(tmp_path / "two", "calls", AllReduce()), one) < 1e-9
 
@@ -108,7 +108,7 @@ def test_a_rate_by_the_number_of_calls_is_that_of_one_process(tmp_path: Path) ->
         ("clock", AllReduce(), "After step 1, the workers' models differ"),
     ],
 )
-def test_a_step_that_workers_would_make_in_different_ways_is_refused(
+def test_step_that_would_differ_between_workers_is_rejected(
     tmp_path: Path, rate: str, pattern: Pattern, cause: str
 ) -> None:
     with pytest.raises(WeftError, match=f"(?s){cause}"):
@@ -121,13 +121,13 @@ def test_a_random_step_is_rejected_for_replicated_shards() -> None:
         prepare(Task(), Mesh(data=2, sharded=1), workers=2)
 
 
-def test_copies_that_drift_apart_later_are_told(tmp_path: Path) -> None:
+def test_warns_when_replicas_diverge_later(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="the workers' models differ"):
         train(tmp_path, "loss, later", AllReduce(), steps=20)
 
 
 class Falls(Task):
-    """Halves its rate in the loss when that has not fallen."""
+    """Halves the learning rate inside ``loss`` whenever the loss has not improved."""
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         self.used, self.best = torch.optim.SGD(params, lr=0.2), 1e9
@@ -143,13 +143,13 @@ class Falls(Task):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [AllReduce(shared_step="on"), Sharded()], ids=lambda p: p.name)
-def test_rates_that_drift_apart_are_told_where_no_copies_can_be_compared(tmp_path: Path, pattern: Pattern) -> None:
+def test_warns_about_diverging_learning_rates_without_replicas_to_compare(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.warns(UserWarning, match="the workers' learning rates.* differ"):
         weft.run(Falls(), pattern=pattern, run_dir=tmp_path, **GIVEN | {"steps": 40, "batch": 6, "cluster": "local"})
 
 
 class Backward(Task):
-    """Goes back through one of its losses itself."""
+    """Calls ``backward`` on a part of its loss."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         loss = super().loss(model, batch)
@@ -160,12 +160,12 @@ class Backward(Task):
         return torch.optim.SGD(params, lr=0.05)
 
 
-def test_a_loss_that_goes_back_itself_does_so_where_it_is_alone(tmp_path: Path) -> None:
+def test_loss_that_calls_backward_requires_a_single_worker(tmp_path: Path) -> None:
     with pytest.raises(WeftError, match=r"Backward.loss calls backward\(\) itself"):
         weft.run(Backward(), run_dir=tmp_path / "two", **GIVEN)
     assert weft.run(Backward(), run_dir=tmp_path / "one", **GIVEN | {"workers": 1})
 
 
 @pytest.mark.multiprocess
-def test_parts_of_a_model_may_be_given_noise_of_their_own(tmp_path: Path) -> None:
+def test_shards_can_sample_independent_noise(tmp_path: Path) -> None:
     assert train(tmp_path, "", Sharded(), cluster="local")

@@ -1,4 +1,4 @@
-"""Whole runs on data that streams: every example once an epoch over kills, resumes and other worlds; bad streams refused."""
+"""Streaming data: each example is used once per epoch across kills, resumes and resizes. Bad streams are rejected."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ TASK = f"{Path(__file__).parents[1] / 'support' / 'streaming_task.py'}:Watched"
 
 
 def seeded(value: int) -> torch.Tensor:
-    """The state of Python's and numpy's generators after such a seed."""
+    """Seed the generators of Python and NumPy, and return their state."""
     seed_everything(value)
     return host_rng_state()
 
 
 class Notes:
-    """What the members of a run wrote down, attempt by attempt."""
+    """The logs that a run's workers wrote in each attempt."""
 
     def __init__(self, run_dir: Path, notebook: Path) -> None:
-        self.draws: dict[int, dict[int, list[int]]] = {}  # step -> rank -> ids, of the attempt that counted
-        self.opened: list[dict[int, set[str]]] = []  # of each attempt, by rank
+        self.draws: dict[int, dict[int, list[int]]] = {}  # step -> rank -> IDs, without rolled-back steps
+        self.opened: list[dict[int, set[str]]] = []  # files per attempt and rank
         for event in read_events(run_dir / "events.jsonl"):
             if event.kind in ("plan", "restarted", "resumed"):
                 self.opened.append({})
@@ -104,13 +104,13 @@ def assert_each_once(notes: Notes) -> None:
 
 
 @pytest.mark.multiprocess
-def test_every_record_once_an_epoch_over_kills_and_other_worlds(tmp_path: Path) -> None:
+def test_each_record_is_used_once_per_epoch_across_kills_and_resizes(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
     assert_each_once(run_through_kills(tmp_path, data, buffer_mb=16 * 60 / (1 << 20)))
 
 
 @pytest.mark.multiprocess
-def test_every_example_of_a_stream_once_over_kills_and_other_worlds(tmp_path: Path) -> None:
+def test_each_stream_example_is_used_once_per_epoch_across_kills_and_resizes(tmp_path: Path) -> None:
     notes = run_through_kills(tmp_path, "shuffled")
     assert_each_once(notes)
     (tmp_path / "alone").mkdir()
@@ -131,7 +131,7 @@ IN_THREADS: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 27,
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("data", ["npy", "shuffled", "stateful"])
-def test_a_restart_in_the_same_world_is_bit_equal(tmp_path: Path, data: str) -> None:
+def test_restart_with_the_same_world_size_is_bit_exact(tmp_path: Path, data: str) -> None:
     files = write_shards(tmp_path / "data", SIZES, "npy")
     results = []
     for name, faults in [("undisturbed", []), ("restarted", [raise_error(rank=1, step=25)])]:
@@ -152,7 +152,7 @@ def test_a_worker_opens_only_its_own_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.smoke
-def test_what_changed_between_start_and_resume_is_named(tmp_path: Path) -> None:
+def test_resume_names_a_changed_or_missing_file(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
     with pytest.raises(MemberFailed):
         weft.run(Given(shards_of(data)), **IN_THREADS, faults=[raise_error(rank=1, step=25)], run_dir=tmp_path / "run")
@@ -183,8 +183,8 @@ def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
         weft.run(Given(shards_of(data)), **IN_THREADS, observer=Meddle(), run_dir=tmp_path / "run")
 
 
-def test_ranks_that_are_seeded_apart_see_a_shuffled_stream_alike() -> None:
-    """Its order comes from torch's global generator; and the ranks' own generators are left as they were."""
+def test_differently_seeded_ranks_see_the_same_shuffled_stream() -> None:
+    """The stream shuffles with torch's global generator. Each rank's own random state must stay unchanged."""
     feeds = [
         StreamFeed(Shuffled(30), 8, rank, 3, 0, BatchLoader(None, Given(None), CPU, Casting())) for rank in range(3)
     ]
@@ -206,7 +206,7 @@ def test_ranks_that_are_seeded_apart_see_a_shuffled_stream_alike() -> None:
     st.sampled_from([Counting, Shuffled, Stateful]),
     st.lists(st.tuples(st.integers(1, 4), st.integers(0, 6)), min_size=1, max_size=5),
 )
-def test_a_stream_is_drawn_once_an_epoch_over_any_stops_and_resizes(
+def test_stream_feed_covers_each_epoch_once_across_any_stops_and_resizes(
     n: int, batch: int, stream: type[Counting], legs: list[tuple[int, int]]
 ) -> None:
     seen: dict[int, list[int]] = {}
@@ -234,11 +234,11 @@ def test_a_stream_is_drawn_once_an_epoch_over_any_stops_and_resizes(
     assert len(set(last)) == len(last)
 
 
-# -- what is evaluated
+# -- evaluation
 
 
 class Held(Regression):
-    """All of its rows held out too: in shards, or in memory."""
+    """Validates on all training rows, either from shards or from memory."""
 
     def __init__(self, folder: str, streams: bool) -> None:
         super().__init__()
@@ -258,7 +258,7 @@ class Held(Regression):
 
 
 @pytest.mark.smoke
-def test_held_out_shards_are_all_evaluated(tmp_path: Path) -> None:
+def test_all_validation_shards_are_evaluated(tmp_path: Path) -> None:
     import numpy as np
 
     rng = np.random.default_rng(0)
@@ -278,7 +278,7 @@ def test_held_out_shards_are_all_evaluated(tmp_path: Path) -> None:
     assert losses[0] == pytest.approx(losses[1], rel=1e-12)
 
 
-# -- what is refused, before any worker starts where that is possible
+# -- invalid data, rejected before any worker starts if possible
 
 
 class Given(Watched):
@@ -322,7 +322,7 @@ def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path,
         (Counting(100, 95), {"epochs": 2}, MemberFailed, ["Counting yielded more than 95", "__len__"]),
     ],
 )
-def test_streams_that_cannot_be(
+def test_invalid_streams_are_rejected(
     tmp_path: Path, stream: Any, settings: dict[str, Any], kind: type[Exception], words: list[str]
 ) -> None:
     refused(kind, *words, task=Given(stream), tmp_path=tmp_path, **settings)
@@ -334,7 +334,7 @@ class Waning(Counting):
         return super().__iter__()
 
 
-def test_a_stream_that_gives_less_in_its_second_pass(tmp_path: Path) -> None:
+def test_stream_that_shrinks_in_the_second_epoch_fails(tmp_path: Path) -> None:
     words = ["Waning ended after", "in epoch 2", "of the expected"]
     refused(MemberFailed, *words, task=Given(Waning(100)), tmp_path=tmp_path, steps=40)
 
@@ -345,13 +345,13 @@ class Growing(Counting):
         return super().__iter__()
 
 
-def test_a_stream_that_gives_more_in_its_second_pass(tmp_path: Path) -> None:
+def test_stream_that_grows_in_the_second_epoch_fails(tmp_path: Path) -> None:
     refused(
         MemberFailed, "Growing yielded more than", "in epoch 2", task=Given(Growing(100)), tmp_path=tmp_path, steps=40
     )
 
 
-def test_a_held_out_set_may_not_be_a_stream(tmp_path: Path) -> None:
+def test_validation_set_cannot_be_a_stream(tmp_path: Path) -> None:
     refused(
         TaskError,
         "validation",
@@ -363,7 +363,7 @@ def test_a_held_out_set_may_not_be_a_stream(tmp_path: Path) -> None:
     )
 
 
-def test_shards_that_cannot_be(tmp_path: Path) -> None:
+def test_invalid_shards_are_rejected(tmp_path: Path) -> None:
     def shards(sizes: list[int], **settings: Any) -> Shards:
         folder = tmp_path / f"data{len(list(tmp_path.iterdir()))}"
         return Shards(write_shards(folder, sizes, "npy"), **settings)
@@ -385,7 +385,7 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", rest_full(["collate", "transform", "neither"]))
-def test_every_way_from_records_to_batches_trains_alike(tmp_path: Path, how: str) -> None:
+def test_collate_transform_and_batch_transform_are_equivalent(tmp_path: Path, how: str) -> None:
     data = write_shards(tmp_path / "data", [30, 25], "npy")
     ways: dict[str, Any] = {
         "neither": Given(
@@ -402,7 +402,7 @@ def test_every_way_from_records_to_batches_trains_alike(tmp_path: Path, how: str
     assert losses[0] == losses[1]
 
 
-def test_the_plan_tells_unequal_shares(tmp_path: Path) -> None:
+def test_plan_shows_unequal_local_batches(tmp_path: Path) -> None:
     plans = []
 
     class Keep:

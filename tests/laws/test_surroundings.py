@@ -1,6 +1,6 @@
-"""Whichever pattern goes on with a run, and wherever it is told to: its data are those that the run began with.
+"""A resumed run uses its original data, under any pattern and from any working directory.
 
-The words of this task are numbered by the order of a set, which Python's hash seed decides, and stand in a file whose path is relative.
+The task reads its words from a relative path, and numbers them in set order, which depends on Python's hash seed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Words(weft.Task):
 
 @pytest.fixture(scope="module")
 def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with runs of its task: one to the end, and one that failed after step 4 was saved."""
+    """A folder with the task, a finished run, and a run that failed after the checkpoint of step 4."""
     folder = tmp_path_factory.mktemp("begun")
     (folder / "task.py").write_text(TASK)
     (folder / "words.txt").write_text(" ".join(f"{'abc'[k % 3] * (k % 7 + 1)}{k}" for k in range(60)))
@@ -68,16 +68,14 @@ def run(pattern: Pattern, workers: int, run_dir: Path, **settings: Any) -> None:
     weft.run("task.py:Words", pattern, workers=workers, run_dir=run_dir, **JOB, **settings)
 
 
-def test_a_run_goes_on_with_its_own_data(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_uses_the_original_data(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     shutil.copytree(begun / "broken", "run")
     weft.resume("run", pattern=Sharded(), workers=2)
     assert distance(final_parameters(Path("run")), final_parameters(begun / "whole")) <= EQUAL
 
 
-def test_clients_are_dealt_the_same_data_after_a_resume(
-    begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clients_get_the_same_data_after_a_resume(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Federated(rounds=4, clients=4)
     with monkeypatch.context() as patch:
         patch.chdir(begun)

@@ -1,4 +1,4 @@
-"""What a task's own code does to parameters (keeps an average of them, clamps them, freezes some) every pattern keeps, as one process does, or refuses with the cause."""
+"""Tasks that average, clamp or freeze parameters equal one process, or are rejected with the cause."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Assigning(torch.optim.Optimizer):
 
 
 class Flat(torch.optim.Optimizer):
-    """Parameters become parts of one tensor, which is what it steps."""
+    """Makes the parameters views of one flat tensor, and updates that tensor."""
 
     def __init__(self, params: Any, defaults: dict[str, Any]) -> None:
         super().__init__(params, defaults)
@@ -97,7 +97,7 @@ class Task(weft.Task):
             model.teacher = deepcopy(model.net[0]).requires_grad_(False)
         elif self.kept == "clamp":
             model.net[0].weight.clamp_(-0.2, 0.2)
-        elif self.kept == "restore":  # as a loss at a moved point does
+        elif self.kept == "restore":  # like a loss at perturbed weights
             weight = model.net[0].weight
             before = weight.clone()
             weight.add_(0.1)
@@ -144,7 +144,7 @@ PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {
 }
 CHANGES = ("average", "teacher", "teacher assigned", "teacher replaced", "clamp")
 CASES = (*CHANGES, "restore", "frozen", "assigning step", "flat memory", "teacher by a hook", "rate")
-#: Patterns under which no worker, or not every one, has the parameters to write to, with words of the cause.
+#: The cases that each pattern rejects because workers lack the parameters to write to, and the expected message.
 REFUSED = {
     "localsgd": (("teacher by a hook",), "also writes to"),
     "gossip": (("teacher by a hook",), "also writes to"),

@@ -1,4 +1,4 @@
-"""Layouts that take a model apart equal one process also on models and tasks that are not of the usual form."""
+"""Model-parallel patterns equal one process on unusual models and tasks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Stacked(Regression):
 
 
 class Declared(Regression):
-    """Children without a list round them, in another order than they compute in."""
+    """The layers are not in a container, and are registered in a different order than they run."""
 
     def model(self) -> nn.Module:
         class Net(nn.Module):
@@ -59,7 +59,7 @@ class Declared(Regression):
 
 
 class Experts(nn.Module):
-    """Each example goes to one of two, of the same size; few batches have examples for the third."""
+    """Routes each example to one of three experts of equal size. Few batches use the third."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,14 +74,14 @@ class Experts(nn.Module):
 
 
 class Mixture(Stacked):
-    """By AdamW, whose weight decay moves what has zeros in place of no gradient."""
+    """Uses AdamW, whose weight decay would change an unused expert if its missing gradient became zero."""
 
     def model(self) -> nn.Module:
         return Stack(Experts)
 
 
 class Twins(Regression):
-    """Two blocks have one weight; the learning rate is a tensor."""
+    """Two blocks share a weight, and the learning rate is a tensor."""
 
     def model(self) -> nn.Module:
         model = Stack()
@@ -96,7 +96,7 @@ class Twins(Regression):
 
 
 class Positions(Regression):
-    """Made where the activations are, of their shape and type, between the last blocks."""
+    """Creates tensors from the device, shape and dtype of the activations between the last blocks."""
 
     def model(self) -> nn.Module:
         class Net(Stack):
@@ -112,7 +112,7 @@ class Positions(Regression):
 
 
 class Labelled(weft.Task):
-    """So many classes that the head is worth cutting. ``kind``: of the loss."""
+    """Has enough classes for the head to be sharded. ``kind`` selects the loss."""
 
     defaults = weft.Defaults(batch=24, steps=6, epochs=None)
 
@@ -140,7 +140,7 @@ class Labelled(weft.Task):
 
 
 class OtherFields(Regression):
-    """Held-out examples have one more."""
+    """Validation examples have one more field than training examples."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
@@ -179,7 +179,7 @@ def test_equals_one_process(tmp_path: Path, name: str) -> None:
 
 
 class Chosen(Stacked):
-    """Which blocks run follows from the examples."""
+    """The input determines which blocks run, or their order."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -201,15 +201,15 @@ class Chosen(Stacked):
 
 
 @pytest.mark.parametrize("how", rest_soak(["order", "some"]))
-def test_workers_that_gather_other_blocks_are_told_and_no_step_is_made(tmp_path: Path, how: str) -> None:
-    """Blocks of one size: what each gathers would fit the other's."""
+def test_workers_that_gather_different_blocks_fail(tmp_path: Path, how: str) -> None:
+    """The blocks have equal sizes, so the mismatched all-gathers would succeed silently."""
     with pytest.raises(
         MemberFailed, match="must run the same blocks in each step. Move random or data-dependent choices"
     ):
         train(tmp_path / "run", Chosen(how), Sharded(), 2, steps=20)
 
 
-# -- random numbers of Python's and numpy's
+# -- random numbers from Python and NumPy
 
 
 class Shaken(Dataset):
@@ -230,7 +230,7 @@ class Skipping(Residual):
 
 
 class Drawing(Regression):
-    """From numpy in the dataset and the loss, from Python in the blocks, from torch in evaluation."""
+    """Samples from NumPy in the dataset and the loss, from Python in the blocks, and from torch in evaluation."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
@@ -250,15 +250,15 @@ class Drawing(Regression):
         return {"loss": (((model(x * kept) - y) ** 2 * kept.mean(1, keepdim=True)).sum(), len(x))}
 
 
-def test_stages_draw_the_same_however_many_a_worker_has(tmp_path: Path) -> None:
+def test_random_numbers_do_not_depend_on_stages_per_worker(tmp_path: Path) -> None:
     one = train(tmp_path / "one", Drawing(), Pipeline(schedule="1f1b", microbatches=4), 2)
     several = train(tmp_path / "several", Drawing(), Pipeline(schedule="interleaved-1f1b", microbatches=4), 2)
     assert distance(final_parameters(tmp_path / "several"), final_parameters(tmp_path / "one")) <= EQUAL
     assert several.loss == pytest.approx(one.loss, rel=EQUAL)
 
 
-def test_parts_of_a_model_draw_the_same_after_workers_that_did_not(tmp_path: Path) -> None:
-    """Two workers with a share each leave two states; those that have one share go on as one worker does."""
+def test_tensor_parallel_ranks_share_random_state_after_resuming_allreduce(tmp_path: Path) -> None:
+    """The checkpoint has two random states. Ranks that share a local batch must continue like a single worker."""
     ends = []
     for k, pattern in enumerate([AllReduce(), weft.Tensor()]):
         with pytest.raises(MemberFailed, match="Raised by the injected"):

@@ -1,4 +1,4 @@
-"""Parameters without dimensions or laid out in another order, buffers without numbers, and state beside them: each run equals one process."""
+"""Runs with scalar or non-contiguous parameters, empty buffers or extra state equal one process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EXAMPLES, STEPS = 24, 6
 
 
 class Drawn(Regression):
-    """The same whoever makes it, and its whole training set is one batch."""
+    """Seeds its own model and data. The training set is a single batch."""
 
     def model(self) -> nn.Module:
         torch.manual_seed(1)
@@ -45,7 +45,7 @@ class Drawn(Regression):
 
 
 class Temperature(Drawn):
-    """A number by which results are scaled, as CLIP has one."""
+    """Scales the output by a scalar parameter, as CLIP does."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -58,7 +58,7 @@ class Temperature(Drawn):
 
 
 class Told(Drawn):
-    """Says in a tensor how many examples there are."""
+    """Returns the number of examples as a tensor."""
 
     def num_examples(self, batch: Any) -> Any:
         return torch.tensor(len(batch[0]))
@@ -72,7 +72,7 @@ class Empty(Drawn):
 
 
 class Counting(nn.Module):
-    """Keeps what it remembers as extra state."""
+    """Saves its call counter as extra state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ class NonContiguous(Drawn):
     ],
     ids=lambda each: type(each).__name__,
 )
-def test_a_run_is_equal_to_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
+def test_equals_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
     cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
@@ -193,7 +193,7 @@ def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path
 
 
 @pytest.mark.multiprocess
-def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
+def test_extra_state_survives_a_resume(tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "pattern": "sharded"}
     with pytest.raises(MemberFailed):
         weft.run(Remembers(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
@@ -204,7 +204,7 @@ def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.unit
-def test_a_count_that_is_no_number_is_told(tmp_path: Path) -> None:
+def test_non_scalar_example_count_is_rejected(tmp_path: Path) -> None:
     class Both(Drawn):
         def num_examples(self, batch: Any) -> Any:
             return torch.tensor([2, 3])

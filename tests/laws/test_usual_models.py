@@ -1,4 +1,4 @@
-"""Models and losses as people write them, beyond plain layers: each equals one process, or is refused before training."""
+"""Common model and loss idioms equal one process, or are rejected before training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EQUAL = 1e-9
 
 
 class Rotary(nn.Module):
-    """Turns pairs of numbers by angles that it keeps as a complex buffer, as many language models do with positions."""
+    """Rotates pairs of features by a complex buffer, like a rotary position embedding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Turned(Regression):
 
 
 class Smooth(Regression):
-    """Its loss takes a gradient itself."""
+    """The loss includes a gradient penalty."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -56,7 +56,7 @@ class Smooth(Regression):
 
 
 class Hooked(Regression):
-    """A gradient hook that scales: the same for a part of a batch as for the whole."""
+    """Has a linear gradient hook, which commutes with averaging over local batches."""
 
     def model(self) -> nn.Module:
         model = nn.Sequential(nn.Linear(6, 12), nn.Tanh(), nn.Linear(12, 1))
@@ -113,6 +113,6 @@ def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> No
     ],
     ids=["Smooth", "Hooked-tensor", "Hooked-pipeline", "Compiled"],
 )
-def test_is_refused_where_the_model_is_taken_apart(task: weft.Task, pattern: Pattern, words: str) -> None:
+def test_model_parallel_patterns_reject_unsupported_idioms(task: weft.Task, pattern: Pattern, words: str) -> None:
     with pytest.raises(Incompatible, match=words):
         prepare(task, pattern, workers=2)

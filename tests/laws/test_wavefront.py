@@ -1,4 +1,7 @@
-"""Recurrent models in time chunks are one process on whole sequences: every cut, uneven chunks, states that models begin with and end on."""
+"""Recurrent models in time chunks equal one process on full sequences.
+
+The tests cover every split into stages, uneven chunks, and initial and final states.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def cuts_of(items: int) -> Iterator[list[range]]:
 def by_hand(
     task: Sequences, model: nn.Module, batch: Any, known: PipelineFacts, stages: list[range], chunks: int
 ) -> Tensor:
-    """Forward and backward of one micro-batch; what passes a cut is handed on. Returns the loss."""
+    """Run the forward and backward pass of one micro-batch through all stages, and return the loss."""
     model.zero_grad()
     staged = StagedModel(task, model, list(find_blocks(task, model)))
     waves = [Wave(staged, stage, known.through_time, chunks) for stage in stages]
@@ -75,7 +78,7 @@ def by_hand(
 
 @pytest.mark.full
 @pytest.mark.parametrize("chunks", rest_soak([4, TIME, 2], keep=2))
-def test_every_cut_gives_the_gradients_of_the_whole(chunks: int) -> None:
+def test_every_split_gives_the_gradients_of_the_full_model(chunks: int) -> None:
     torch.manual_seed(0)
     task = Sequences()
     model = task.model().double()
@@ -90,8 +93,8 @@ def test_every_cut_gives_the_gradients_of_the_whole(chunks: int) -> None:
         assert distance(found, truth) <= EQUAL, stages
 
 
-def test_a_shorter_sequence_than_was_looked_at() -> None:
-    """Chunks are cut of what comes; fewer steps than chunks are refused."""
+def test_sequence_shorter_than_the_chunk_count_is_rejected() -> None:
+    """Chunks are computed from the actual input, which may be shorter than the preflight's."""
     task = Sequences(Plain)
     model = task.model()
     batch = [torch.randn(5, TIME, 3), torch.randn(5, 1)]
@@ -104,7 +107,7 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
     staged.undo()
 
 
-# -- what is refused, before step 1
+# -- rejected before the first step
 
 
 @pytest.mark.parametrize(
@@ -127,7 +130,7 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
         (Positions, 4, TaskError, "cannot run in time chunks.* block 'first' to 'second'.*: The size of tensor"),
     ],
 )
-def test_what_cannot_be_is_refused_with_the_cure(
+def test_unsupported_models_are_rejected_with_a_remedy(
     net: type[nn.Module], chunks: int, kind: type[Exception], says: str
 ) -> None:
     task = Sequences(net)
@@ -150,12 +153,14 @@ def test_what_cannot_be_is_refused_with_the_cure(
         ),
     ],
 )
-def test_that_is_before_step_1(tmp_path: Path, options: dict[str, Any], kind: type[Exception], says: str) -> None:
+def test_rejection_happens_before_the_first_step(
+    tmp_path: Path, options: dict[str, Any], kind: type[Exception], says: str
+) -> None:
     with pytest.raises(kind, match=says):
         train(tmp_path / "run", Sequences(), Pipeline(**options), 2)
 
 
-def test_options_that_cannot_be() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(ConfigError, match="chunks=0 is invalid. Use 1 .* or more"):
         Pipeline(chunks=0)
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""The wheel law: built, installed clean, it runs a step of every pattern it lists."""
+"""The built wheel, installed in an empty directory, runs a step of every pattern."""
 
 from __future__ import annotations
 

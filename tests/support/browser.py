@@ -1,4 +1,4 @@
-"""Chromium without a window, over its DevTools pipe: what a page shows, asks of the network, and complains of."""
+"""Headless Chromium, driven over its DevTools pipe, to inspect a page's content, requests and errors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FLAGS = (
 
 
 class Browser:
-    """One page. ``requests``: all that it asked for but itself; ``complaints``: of its console and log."""
+    """One page. Records its network requests in ``requests``, and console and log messages in ``complaints``."""
 
     def __init__(self, to_it: int, from_it: int) -> None:
         self._to, self._from = to_it, from_it
@@ -85,7 +85,7 @@ class Browser:
         return self.ask("Runtime.evaluate", expression=expression, returnByValue=True)["result"].get("value")
 
     def screenshot(self, path: Path) -> None:
-        """The whole page."""
+        """Save a screenshot of the full page."""
         shot = self.ask("Page.captureScreenshot", captureBeyondViewport=True)
         path.write_bytes(base64.b64decode(shot["data"]))
 

@@ -1,7 +1,8 @@
-"""All members of a parameter-server run on a network that is drawn by key: who goes on, which frame arrives, who is killed, frozen or cut off, and when.
+"""Deterministic simulation of a parameter-server run with kills, freezes and network partitions.
 
-The members are the real ones (patterns/parameter_server/worker.py, coordinator.py, replication.py, driven by member.drive), each in a thread of which one runs at a time; only endpoint, clock
-and disk are not. Time is virtual: a schedule of minutes takes a second, and the same key gives the same schedule.
+Workers and servers run their real code, each in a thread, and only one thread runs at a time. The endpoints, the clock
+and the disk are simulated. Time is virtual, so minutes take about a second. The same key gives the same thread schedule
+and the same order of frames.
 """
 
 from __future__ import annotations
@@ -43,33 +44,33 @@ GIVE_UP_S = 120.0  # virtual seconds
 
 
 class Killed(BaseException):
-    """This member is no more."""
+    """Raised in a simulated process to kill it."""
 
 
 @dataclasses.dataclass
 class Frame:
     head: Head
     payload: Sequence[Any]
-    ready: float  # when it may arrive
+    ready: float  # earliest arrival time
     sending: Sending
 
 
 @dataclasses.dataclass
 class Plan:
-    """What goes wrong: of a member, at which of the frames that it sends."""
+    """A fault that is injected when ``member`` sends its frame number ``at``."""
 
     kind: str  # "kill", "freeze", "cut"
     member: int
     at: int
-    seconds: float = 0.0  # kill: after which it is started anew; 0: it is not
-    others: tuple[int, ...] = ()  # cut: from whom; kill: who goes with it
-    along: tuple[int, ...] = ()  # cut: who is on its side
-    one_way: bool = False  # cut: they hear the others, who do not hear them
-    after: float = 0.0  # virtual seconds, not before
+    seconds: float = 0.0  # duration; for a kill, the delay until the restart, or 0 for no restart
+    others: tuple[int, ...] = ()  # cut: the other side of the partition; kill: additional victims
+    along: tuple[int, ...] = ()  # cut: the ranks on the same side as ``member``
+    one_way: bool = False  # cut: block only the frames from this side to the other
+    after: float = 0.0  # earliest injection time, in virtual seconds
 
 
 class Wire:
-    """Stands for an Endpoint."""
+    """An ``Endpoint`` on the simulated network."""
 
     def __init__(self, net: Net, member: int) -> None:
         self.net, self.member, self.deadline_s = net, member, DEADLINE_S
@@ -102,7 +103,7 @@ class Wire:
 
     def isend(self, peer: int, seq: int, meta: bytes, payload: Sequence[Any] = ()) -> Sending:
         sending = Sending(peer)
-        if self.closed:  # a generator that is thrown away says goodbye, and who was killed does not
+        if self.closed:  # closing a generator sends a goodbye, which a killed process would not
             return sending
         self.sent += 1
         self.net.strike(self)
@@ -120,27 +121,26 @@ class Net:
         self.now = 0.0
         self.channels: dict[tuple[int, int], deque[Frame]] = {(a, b): deque() for a in range(size) for b in range(size)}
         self.wires = [Wire(self, k) for k in range(size)]
-        # held until it is one's turn, and given from thread to thread; a Semaphore, which is Python, would be most of what a history takes
+        # Each lock is released when it is that thread's turn. A Semaphore is pure Python and would dominate the run
+        # time.
         self.turns = [threading.Lock() for _ in range(size)]
         self.mine = threading.Lock()
         for turn in (*self.turns, self.mine):
             turn.acquire()
-        self.waiting: dict[int, float] = {}  # until when
+        self.waiting: dict[int, float] = {}  # wake-up time per rank
         self.ended: dict[int, BaseException | None] = {}
-        self.left: dict[int, CommError | None] = {}  # with a goodbye, and why
-        self.frozen: dict[int, float] = {}  # until when
-        self.cuts: list[
-            tuple[frozenset[int], frozenset[int], float]
-        ] = []  # nothing travels from these to those until then
+        self.left: dict[int, CommError | None] = {}  # ranks that closed their endpoint, with the error
+        self.frozen: dict[int, float] = {}  # end of the freeze per rank
+        self.cuts: list[tuple[frozenset[int], frozenset[int], float]] = []  # senders, receivers, end time
         self.quiet_since: dict[tuple[int, int], float] = {}
-        self.partial: dict[tuple[int, int], tuple[Frame, Sequence[memoryview]]] = {}  # placed, and not all there
+        self.partial: dict[tuple[int, int], tuple[Frame, Sequence[memoryview]]] = {}  # partially received
         self.inbox: list[deque[Event]] = [deque() for _ in range(size)]
-        self.back: dict[int, float] = {}  # who was killed, and when it is started anew
-        self.lives = [0] * size  # that each has had before
+        self.back: dict[int, float] = {}  # restart time per killed rank
+        self.lives = [0] * size  # number of restarts per rank
         self.kept: dict[int, bytes] = {}
         self.log: list[tuple[Any, ...]] = []
 
-    # -- what members do
+    # -- called by the simulated processes
 
     def put(self, sender: int, receiver: int, frame: Frame) -> None:
         if receiver in self.ended:
@@ -183,7 +183,7 @@ class Net:
             self.hand_over(me, until)
 
     def take_in(self, wire: Wire, place: Callable[[Head], Sequence[memoryview]]) -> None:
-        """What has arrived: one frame, now and then more; a frame may be placed, and its payload come later."""
+        """Deliver one or more pending frames. A frame's payload may arrive later than its header."""
         me = wire.member
         for peer in wire.peers:
             quiet = self.is_silent(me, peer)
@@ -223,11 +223,11 @@ class Net:
 
     def arrives(self, sender: int, me: int) -> bool:
         if not (self.channels[sender, me] or (sender, me) in self.partial or sender in self.ended):
-            return False  # as nearly always
+            return False  # fast path
         if sender == me or sender in self.wires[me].lost or self.is_cut(sender, me):
             return False
         if (sender, me) in self.partial:
-            if sender in self.ended and sender not in self.left:  # the rest of it never comes
+            if sender in self.ended and sender not in self.left:  # the rest of the frame never arrives
                 del self.partial[sender, me]
                 self.channels[sender, me].clear()
                 return True
@@ -246,7 +246,7 @@ class Net:
         since = self.quiet_since.setdefault((me, peer), self.now)
         return self.now - since >= self.wires[me].patience.get(peer, DEADLINE_S)
 
-    # -- whose turn it is
+    # -- thread scheduling
 
     def hand_over(self, me: int, until: float) -> None:
         self.waiting[me] = until
@@ -265,7 +265,7 @@ class Net:
                     self.left[me] = None
             except Killed as reason:
                 error = reason
-            except BaseException as reason:  # as member.closing_with_reason
+            except BaseException as reason:  # a real process also sends its error to its peers
                 error = reason
                 self.left[me] = reason if isinstance(reason, CommError) else CommError(repr(reason), (me,))
             self.ended[me] = error
@@ -284,7 +284,7 @@ class Net:
             while len(self.ended) < self.size and self.now < GIVE_UP_S:
                 for k in [k for k, when in self.back.items() if when <= self.now and k in self.ended]:
                     del self.back[k]
-                    if None not in self.left.values():  # the run goes on
+                    if None not in self.left.values():  # the run has not finished
                         self.take_place(k)
                         start(k)
                 self.step()
@@ -298,7 +298,7 @@ class Net:
                 thread.join(10)
 
     def take_place(self, me: int) -> None:
-        """Of one that was killed; the others have not met who does."""
+        """Reset a killed rank for its restart. The new process is not yet connected to any peer."""
         del self.ended[me]
         self.frozen.pop(me, None)
         self.lives[me] += 1
@@ -315,7 +315,7 @@ class Net:
             self.wires[me].lost.add(other)
 
     def step(self) -> None:
-        """Somebody goes on for whom there is something; else time does."""
+        """Run a random runnable thread, or advance the clock if there is none."""
         self.frozen = {k: until for k, until in self.frozen.items() if until > self.now}
         self.cuts = [cut for cut in self.cuts if cut[2] > self.now]
         able = [k for k in self.waiting if k not in self.ended and k not in self.frozen]
@@ -335,23 +335,23 @@ class Net:
 
 @dataclasses.dataclass
 class Course:
-    """What came of it."""
+    """The record of a simulated run."""
 
     steps: int
     saves: list[tuple[int, int, dict[str, torch.Tensor]]]  # member, step, model
     errors: dict[int, BaseException | None]
-    applied: list[tuple[int, int, int, int, bytes]]  # member, epoch, shard, version, what it then is
+    applied: list[tuple[int, int, int, int, bytes]]  # member, epoch, shard, version, parameter bytes
     closes: list[tuple[int, int, int, int, tuple[int, ...]]]  # member, epoch, version, batch, shares
     staleness: list[int]
     events: list[tuple[str, dict[str, Any]]]
     log: list[tuple[Any, ...]]
     sent: list[int]
-    wrong: list[str]  # seen on the way
-    newest: int = 0  # update that anybody who led has applied
+    wrong: list[str]  # invariants that were violated during the run
+    newest: int = 0  # the latest update that any leader has applied
 
     @property
     def finals(self) -> list[dict[str, torch.Tensor]]:
-        """Models at the end; of each who led there."""
+        """Return the final model of each leader that saved one, or nothing if the run did not finish."""
         has_ended = any(kind == "eval" and e["step"] == self.steps for kind, e in self.events)
         return [model for _, step, model in self.saves if step == self.steps] if has_ended else []
 
@@ -436,7 +436,7 @@ def run(
 
 
 class Told:
-    """Stands for a Reporter."""
+    """A ``Reporter`` that appends its events to a ``History``."""
 
     def __init__(self, rank: int, leads: bool, course: Course, net: Net) -> None:
         self.rank, self.leads, self.course, self.net, self.step = rank, leads, course, net, 0
@@ -512,7 +512,7 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
 
 
 def check(course: Course, pattern: ParameterServer, steps: int, text: str = "") -> None:
-    """And all was done: each batch is in one update, each pause was saved and evaluated."""
+    """Check safety and completion: each batch is in one update, and no checkpoint or evaluation is missing."""
     check_safety(course, pattern, text)
     last = {version: (batch, shares) for _, _, version, batch, shares in sorted(course.closes, key=lambda c: c[1])}
     batches = [batch for version, (batch, _) in sorted(last.items()) if version <= steps]
@@ -523,8 +523,11 @@ def check(course: Course, pattern: ParameterServer, steps: int, text: str = "") 
 
 
 def check_safety(course: Course, pattern: ParameterServer, text: str = "") -> None:
-    """Copies of a shard are alike after each update, whoever made it; each epoch has one lead; no update is undone; no share was read too late; nobody
-    who was not killed dies of a mistake."""
+    """Check the invariants that hold even if the run cannot finish.
+
+    The replicas of a shard are equal after each update, each epoch has one leader, no update is rolled back, the
+    staleness bound holds, and no process raises an unexpected error.
+    """
     assert not course.wrong, f"{course.wrong}; {text}"
     assert not ended_badly(course), f"{ended_badly(course)}; {text}"
     seen: dict[tuple[int, int], bytes] = {}
@@ -541,7 +544,7 @@ def check_safety(course: Course, pattern: ParameterServer, text: str = "") -> No
 
 
 def ended_badly(course: Course) -> list[str]:
-    """A member may be killed, or, away for long, find that the others have gone on to the end without it."""
+    """Return all errors except kills, lost peers and timeouts. The others may finish without a disconnected rank."""
     return [
         f"{who}: {error!r}"
         for who, error in course.errors.items()

@@ -1,4 +1,4 @@
-"""What a link does, in a loop: adds up, or hands round."""
+"""The collectives of a codec exchange, simulated in one thread."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weft.codecs.base import Exchanging, Gather, Sum
 
 
 def exchange_all(exchanges: Sequence[Exchanging]) -> int:
-    """Every rank's exchange to its end; the bytes that each rank encoded."""
+    """Run every rank's exchange to completion, and return the number of encoded bytes per rank."""
     nbytes = 0
     asked = [next(e) for e in exchanges]
     while True:

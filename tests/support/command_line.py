@@ -14,7 +14,10 @@ from weft.cli.exit_status import exit_status_of
 
 
 def weft_command(*arguments: str, cwd: Path | None = None, check: bool = False) -> subprocess.CompletedProcess[str]:
-    """Exit status and output, as ``subprocess.run`` gives them. Tests of signals, pipes or the environment need a real process."""
+    """Return exit status and output, like ``subprocess.run``.
+
+    Tests of signals, pipes or the environment need a real process instead.
+    """
     out, err = io.StringIO(), io.StringIO()
     with (
         mock.patch.object(sys, "argv", ["weft", *arguments]),

@@ -1,4 +1,4 @@
-"""File systems of a test's own, that are soon full."""
+"""Small temporary file systems for disk-full tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 @contextmanager
 def small(place: Path, size: str) -> Iterator[Path]:
-    """At ``place``, of ``size`` as mount writes it ("256k"); the test is skipped where none may be mounted."""
+    """Mount a tmpfs of ``size``, such as "256k", at ``place``. Skip the test if mounting is not permitted."""
     place.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "weft-test", str(place)]
     if os.geteuid() != 0 or subprocess.run(command, capture_output=True, timeout=10).returncode != 0:

@@ -15,7 +15,7 @@ DEADLINE_S = 20.0
 
 
 def in_thread(fn: Callable[[], Any]) -> Callable[[], Any]:
-    """Start fn; the function returned waits for its result."""
+    """Start ``fn`` in a thread, and return a function that waits for its result."""
     result: list[Any] = []
 
     def go() -> None:
@@ -38,7 +38,7 @@ def in_thread(fn: Callable[[], Any]) -> Callable[[], Any]:
 
 
 class Mesh:
-    """TCP endpoints of one process, and their addresses; with a heap each of ``heap`` bytes, if that is given."""
+    """Connected TCP endpoints in one process. With ``heap``, each has that many bytes of shared memory."""
 
     def __init__(self, num_members: int, heap: int = 0, key: str = "") -> None:
         self.key = key
@@ -56,7 +56,7 @@ class Mesh:
 
 
 def kill(endpoint: Endpoint) -> None:
-    """What the kernel does when the process of a TCP endpoint is killed."""
+    """Close a TCP endpoint's sockets, as the kernel does when its process is killed."""
     assert isinstance(endpoint, TcpEndpoint)
     for connection in endpoint._connected.values():
         connection.sock.close()

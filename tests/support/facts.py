@@ -1,4 +1,4 @@
-"""Facts as a preflight would bring them, of a model of equal blocks with numbers that are easy to follow."""
+"""Synthetic preflight ``Facts`` for a model of identical blocks, with round numbers."""
 
 from __future__ import annotations
 
@@ -20,9 +20,14 @@ def facts_of(
     per_host: int = 4,
     **changes: Any,
 ) -> Facts:
-    """Eight blocks of a matrix of 10 MB each, AdamW. ``share_s``: forward and backward of a share by one worker; ``tensor``: over so many workers
-    the matrices were cut; ``microbatches``: so many of a share;
-    ``per_host``: of eight workers."""
+    """Return the facts of a model with eight 10 MB weight matrices, trained with AdamW.
+
+    Args:
+        share_s: One worker's forward and backward time for a local batch.
+        tensor: The tensor-parallel degree.
+        microbatches: The number of micro-batches per local batch.
+        per_host: How many of the eight workers run on each host.
+    """
     params = [
         ParamFact(f"blocks.{k}.weight", (1024, 2560), "float32", 10 * MB, trainable=True, sparse=False)
         for k in range(NUM_BLOCKS)

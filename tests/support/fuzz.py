@@ -1,4 +1,4 @@
-"""Mutated frames, drawn by key: what a broken, old or hostile peer may send. The same key gives the same bytes."""
+"""Seeded mutations of frames, as a faulty, outdated or malicious peer might send them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def frame(
     seq: int = 1,
     meta: Meta | None = None,
 ) -> bytes:
-    """A whole frame; without ``meta`` one that describes a payload, rightly or not."""
+    """Return a well-formed frame. Without ``meta``, its metadata is random and may not match the payload."""
     if meta is None:
         shapes = tuple(dice.choice(SHAPES[:5]) for _ in range(dice.randrange(3)))
         meta = Meta(dice.choice(("all_reduce sum", "all_gather", "", "x" * 50)), shapes, ("float32",) * len(shapes))
@@ -68,7 +68,7 @@ def _splice(dice: random.Random, data: bytearray) -> None:
 
 
 def _lengths(dice: random.Random, data: bytearray) -> None:
-    """A promise of much more, or less, than comes."""
+    """Declare a wrong metadata or payload length."""
     if dice.randrange(2):
         data[16:20] = (dice.choice(LENGTHS) % 2**32).to_bytes(4, "big")
     else:
@@ -84,7 +84,7 @@ def _kind(dice: random.Random, data: bytearray) -> None:
 
 
 def _who(dice: random.Random, data: bytearray) -> None:
-    """Another sender, or an epoch (incarnation) that is over or has not begun."""
+    """Replace the sender or the incarnation."""
     at = dice.choice((8, 12))
     data[at : at + 4] = dice.choice(NUMBERS).to_bytes(4, "big")
 
@@ -94,7 +94,7 @@ def _call_number(dice: random.Random, data: bytearray) -> None:
 
 
 def _meta(dice: random.Random, data: bytearray) -> None:
-    """Shapes and dtypes that do not fit the payload, each other, or anything; or no metadata of ours at all."""
+    """Replace the metadata with inconsistent shapes and dtypes, or with data of another schema."""
     count = dice.choice((0, 1, 2, 30))
     lies = [
         dice.choice(("all_reduce sum", "all_gather", "broadcast from 0", "")),
@@ -136,7 +136,7 @@ MUTATIONS: tuple[Callable[[random.Random, bytearray], None], ...] = (
 
 
 def mutate(dice: random.Random, data: bytes) -> bytes:
-    """One mutation, at times two."""
+    """Apply one or, less often, two random mutations."""
     changed = bytearray(data)
     for mutation in dice.sample(MUTATIONS, dice.choice((1, 1, 1, 2))):
         if len(changed) >= HEADER_BYTES or mutation is _garbage:
@@ -145,7 +145,7 @@ def mutate(dice: random.Random, data: bytes) -> bytes:
 
 
 def streams(purpose: str, frames: int, most: int = 8) -> Iterator[tuple[random.Random, list[bytes]]]:
-    """What so many mutated frames come in: a few to a connection."""
+    """Yield ``frames`` mutated frames, in groups of up to ``most`` per connection."""
     left, number = frames, 0
     while left > 0:
         dice = random.Random(f"{purpose} {number}")

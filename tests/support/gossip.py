@@ -27,7 +27,7 @@ def train(tmp_path: Path, task: weft.Task, workers: int, pattern: Gossip, **sett
 def train_peers(
     task: weft.Task, graph: Graph, rule: str, *, every: int = 1, steps: int = STEPS, batch: int = 24, run_seed: int = 3
 ) -> list[dict[str, Tensor]]:
-    """Each rule as its paper has it, in one process: all peers' parameters in a matrix, mixed by another."""
+    """Train all peers in one process, as in the rule's paper: a mixing matrix times a matrix of parameters."""
     n = graph.peers
     seed(key_int(run_seed, "data"))
     train, _ = task.data()

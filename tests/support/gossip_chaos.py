@@ -1,6 +1,7 @@
-"""What `gossip` bears: ``python -m tests.support.gossip_chaos [--kills 200] [--seeds 5]`` prints the figures, and ends with status 1 after a fault.
+"""Chaos test for gossip: ``python -m tests.support.gossip_chaos [--kills 200] [--seeds 5]``.
 
-gossip_kills.py has the kills, gossip_hosts.py the six peers on three hosts.
+Prints statistics, and exits with status 1 if an invariant is violated. The scenarios are in gossip_kills.py and
+gossip_hosts.py.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ RUNS: list[tuple[Any, str, str]] = [
     ("tracking", "exponential", "tcp"),
     ("dpsgd", "complete", "auto"),
 ]
-MOST_LOST = 0.02  # of the accuracy
+MOST_LOST = 0.02  # relative to the undisturbed run
 
 
 def describe(outcomes: list[Outcome]) -> str:

@@ -1,4 +1,7 @@
-"""Six peers of `gossip` on three hosts, by the commands that a user gives: they join, leave, crash and rejoin; the network is cut, and heals."""
+"""Six gossip peers on three hosts, started from the command line.
+
+Peers join, leave, crash and rejoin, and the network is partitioned and heals.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from weft.events import Event, read_events
 from weft.testing.hosts import Host, hosts
 
 STEPS, DEADLINE_S, CUT_S = 400, 3.0, 10.0
-#: Each step takes as long as the file `pace` says, so that the run does not end while processes start.
+#: The file `pace` sets the step time, so that the run does not end while processes start.
 TASK = """
 import pathlib, time
 from weft.tasks.digits import DigitsMLP
@@ -37,7 +40,7 @@ class Paced(DigitsMLP):
 
 
 class Swarm:
-    """Launchers that work in ``folder``; each has a name, and prints into NAME.log there."""
+    """Named launchers that run in ``folder``. Each writes its output to NAME.log."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -60,7 +63,7 @@ class Swarm:
         return str(re.findall(pattern, log.read_text())[0])
 
     def join(self, name: str, host: Host, by: str) -> None:
-        """By the command that launcher ``by`` has printed."""
+        """Join with the command that the launcher ``by`` has printed."""
         self.start(name, host, self.printed(by, r"(weft join .*)\n"))
 
     def member(self, name: str) -> int:
@@ -77,7 +80,7 @@ class Swarm:
 
 
 def disturbed(seed: int, folder: Path) -> tuple[float, list[str]]:
-    """The accuracy at the end, and all that must not be."""
+    """Run the scenario, and return the final accuracy and the violated invariants."""
     swarm = Swarm(folder)
     with hosts(3) as (first, second, third):
         swarm.pace(0.4)

@@ -1,7 +1,7 @@
-"""One long run of `gossip` whose peers get a SIGKILL from outside, again and again, at moments that no peer chooses.
+"""A long gossip run whose peers repeatedly receive SIGKILL at random times.
 
-Peers do little but exchange, so a kill meets a round, a mean of all or a joint save. Some kills are followed by a second, which meets the others as they form a
-group, or as they take the first victim in again.
+Peers spend most of their time communicating, so a kill hits a round, a global average or a checkpoint. Some kills are
+followed by a second one, while the survivors regroup or readmit the first victim.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from weft.resilience.failure_policy import RestartBudget
 PEERS, BATCH = 5, 24
 DEADLINE_S, WAIT_S = 10.0, 90.0
 MOST_GROWTH_BYTES = 32 << 20
-PRELOAD = (__name__, "weft.patterns.gossip.membership")  # or each peer that returns would import them
+PRELOAD = (__name__, "weft.patterns.gossip.membership")  # otherwise each restarted peer imports them
 ROUND = "first round done at "
 
 
@@ -54,14 +54,20 @@ class Timed(Regression):
         if Timed.losses == 2:
             print(f"{ROUND}{time.monotonic()}", flush=True)
         if Timed.losses > 1 and len(batch[0]) >= BATCH / (PEERS - 1):
-            time.sleep(0.03)  # one is away, and needs the cores to start
+            time.sleep(0.03)  # leave CPU time for the restarting peer
         return super().loss(model, batch)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """``compared``: steps at which several peers told a digest; ``growth_bytes``: of the peer that is never killed; ``pauses_s``: from each single kill until
-    all others had completed a round; ``faults``: all that must not be."""
+    """The result of a run with kills.
+
+    Attributes:
+        compared: The number of steps at which several peers reported a digest.
+        growth_bytes: The memory growth of the peer that is never killed.
+        pauses_s: The time from each single kill until all survivors had completed a round.
+        faults: The violated invariants.
+    """
 
     kills: int
     compared: int
@@ -95,7 +101,7 @@ def is_alive(process: psutil.Process) -> bool:
 
 
 class Killer(Silent):
-    """Hears the run in the main thread, and kills from another."""
+    """Observes the run in the main thread, and kills peers from another thread."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -103,7 +109,7 @@ class Killer(Silent):
         self.events: list[Event] = []
         self.started: list[psutil.Process] = []
         self.processes: dict[int, psutil.Process] = {}
-        self.mixed: set[int] = set()  # processes that have taken a mean of all
+        self.mixed: set[int] = set()  # PIDs that have completed a global average
         self.lines = LineBuffer()
         self.rounds: dict[int, list[float]] = defaultdict(list)
         self.single_kills: list[tuple[int, float]] = []
@@ -166,7 +172,7 @@ class Killer(Silent):
 
 
 def run_with_kills(pattern: weft.Gossip, link: str, kills: int, seed: int, run_dir: Path) -> Outcome:
-    """Call it in the main thread: the run is ended as by Ctrl-C."""
+    """Train while killing peers. Call this in the main thread, because SIGINT stops the run."""
     killer = Killer(seed)
     settings: dict[str, Any] = {"workers": PEERS, "steps": 10**6, "eval_every": 5, "save_every": 10, "seed": seed}
     settings |= {"batch": BATCH, "link": link, "deadline_s": DEADLINE_S, "run_dir": run_dir, "observer": killer}

@@ -18,7 +18,7 @@ from weft.report.exporters import Silent
 
 
 class Watcher(Silent):
-    """Calls ``on[kind]`` once, with the event, as soon as there is one."""
+    """Calls ``on[kind]`` with the first event of that kind."""
 
     def __init__(self, **on: Callable[[Event], object]) -> None:
         self.on = on
@@ -33,7 +33,7 @@ def events_of(run_dir: Path, *kinds: str) -> list[Event]:
 
 
 class Joiners:
-    """Join the run at the address that it tells, with a task of their own."""
+    """Workers that join a run at the address in its "open" event, each with its own task instance."""
 
     def __init__(self, pool: ThreadPoolExecutor, task: Callable[[], weft.Task | None], count: int = 1) -> None:
         self.pool, self.task, self.count = pool, task, count
@@ -48,14 +48,14 @@ class Joiners:
 
 
 class OtherModel(Regression):
-    """Goes by the name of the run's task, has its data, and trains another model."""
+    """Has the name and the data of the run's task, but a different model."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
 
 
 class OtherData(Regression):
-    """Goes by the name of the run's task, has its model, and other examples."""
+    """Has the name and the model of the run's task, but different data."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, held_out = super().data()

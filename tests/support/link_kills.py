@@ -1,7 +1,7 @@
-"""Kill a member in the middle of a collective, and see when each survivor knows. ``python -m tests.support.link_kills`` measures.
+"""Failure detection latency after a kill during a collective: ``python -m tests.support.link_kills``.
 
-A trial is drawn from its key: transport, world, size, victim and moment. The survivors are processes that all-reduce without
-end; the victim gets a SIGKILL from outside, at a moment that no rank chooses.
+A trial's key determines the transport, world size, tensor size, victim and time. All ranks all-reduce in a loop until
+the victim receives SIGKILL.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from weft.comm.shm import Region, ShmLink
 from weft.comm.tcp import listen
 from weft.errors import CommError
 
-DEADLINE_S = 60.0  # far beyond every bound that is looked at: nobody may owe his error to it
-SIZES = (10, 20_000, 1_000_000)  # float32: in one message or slot; a ring of short frames; many blocks and rounds
+DEADLINE_S = 60.0  # far above every tested bound, so that no error is due to a timeout
+SIZES = (10, 20_000, 1_000_000)  # float32 elements: one message or slot; short ring frames; many blocks and rounds
 CALLS_BEFORE = 3
-MOMENT_S = 0.05  # a kill comes up to this long after all have begun
+MOMENT_S = 0.05  # maximum delay of the kill after all ranks have started
 PATIENCE_S = 30.0
 OUTLIVES_S = 2.0
 
@@ -72,7 +72,7 @@ class Trial:
 
 @dataclass(frozen=True)
 class Survivor:
-    """``seconds``: from the kill to the error; inf if none came."""
+    """A surviving rank's error. ``seconds`` is the time from the kill to the error, or inf if there was none."""
 
     rank: int
     seconds: float
@@ -81,10 +81,10 @@ class Survivor:
 
 
 def commit(trial: Trial) -> list[Survivor]:
-    """Run the trial; returns what became of each survivor. All processes are gone afterwards."""
+    """Run the trial and return each survivor's outcome. No process is left running."""
     prepare, connect, clean_up = TRANSPORTS[trial.transport]
     shared = prepare(trial.world)
-    children: dict[int, tuple[int, int]] = {}  # rank -> (pid, where it can be heard)
+    children: dict[int, tuple[int, int]] = {}  # rank -> (pid, read end of its pipe)
     try:
         for rank in range(trial.world):
             forks = trial.has_child and rank == trial.victim
@@ -112,7 +112,7 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
         os.close(write_end)
         return pid, read_end
     try:
-        gc.freeze()  # what the parent left to collect may wait for threads that are not here
+        gc.freeze()  # finalizers of the parent's garbage may wait for threads that the fork lacks
         torch.set_num_threads(1)
         link = connect()
         if forks:
@@ -128,7 +128,7 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
                 os.write(write_end, json.dumps([now, type(error).__name__, error.ranks, str(error)]).encode() + b"\n")
                 break
             buffer.fill_(1.0)
-        signal.pause()  # that a survivor ends shall be no news to the others
+        signal.pause()  # stay alive, so that the others detect the victim's exit and not this one
     except BaseException as error:
         os.write(write_end, json.dumps([time.monotonic(), type(error).__name__, [], repr(error)]).encode() + b"\n")
     finally:
@@ -136,7 +136,7 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
 
 
 def _fork_one_that_outlives_us() -> None:
-    """It holds whatever a fork gives it."""
+    """Fork a child that keeps the inherited file descriptors open after this process dies."""
     parent = os.getpid()
     if os.fork() == 0:
         while os.getppid() == parent:
@@ -169,8 +169,10 @@ def _has_ended(pid: int) -> bool:
 
 
 def standing() -> dict[str, set[str]]:
-    """What trials may leave on this machine: children, what this process still has open, listening sockets of its own, and
-    shared memory with a name that no living process has (others come and go here, and use theirs)."""
+    """Return the resources that trials could leak: children, file descriptors, listeners and shared memory.
+
+    Shared memory counts only if no process has mapped it, because unrelated processes also create some.
+    """
     me = os.getpid()
     mine = {link for fd in os.listdir("/proc/self/fd") if (link := _link_of(fd))}
     listening = set()
@@ -212,7 +214,7 @@ def _parent(pid: str) -> int:
 
 
 def main() -> None:
-    """20 kills for each transport and world, and for each transport the worst and the median in milliseconds."""
+    """Print the median and worst latency per transport in milliseconds, by default over 20 kills."""
     number, *chosen = [int(sys.argv[1]) if len(sys.argv) > 1 else 20, *sys.argv[2:]]
     for transport in chosen or TRANSPORTS:
         seconds: list[float] = []

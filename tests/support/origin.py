@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-#: Reads a file beside the folder where it was started, and numbers words by the order of a set.
+#: Reads a file by a relative path, and numbers its words in the iteration order of a set.
 TASK = """
 import torch, weft
 
@@ -30,7 +30,7 @@ class Words(weft.Task):
 
 
 def two_folders(inside: Path) -> tuple[Path, Path]:
-    """One with the task and its words, and an empty one."""
+    """Return a folder with the task and its data, and an empty folder."""
     first, other = inside / "first", inside / "other"
     first.mkdir()
     other.mkdir()

@@ -42,7 +42,7 @@ class Normed(Regression):
 
 
 class Constant(Regression):
-    """Gradients that do not depend on the parameters: whatever was read, each share counts once or the result is another."""
+    """Gradients do not depend on the parameters, so staleness has no effect, but a lost or repeated push does."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, _ = batch
@@ -56,7 +56,7 @@ class Constant(Regression):
 
 
 class Roomy(Regression):
-    """Half a megabyte of numbers. ``lent``: its workers must be lent them, or not; None: nobody looks."""
+    """A model of 0.5 MB. Unless ``lent`` is None, workers assert whether they read it from shared memory."""
 
     def __init__(self, lent: bool | None = None) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class Roomy(Regression):
 
 
 class WithAdafactor(Regression):
-    """Whose state is not of the parameters' shapes."""
+    """The optimizer state has different shapes than the parameters."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         return torch.optim.Adafactor(params, lr=0.01)

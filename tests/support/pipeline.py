@@ -47,7 +47,7 @@ class MaskedNet(nn.Module):
 
 
 class MaskedBlocks(Regression):
-    """Something made of the batch alone is used in all stages; a block returns two tensors and a None; a last micro-batch is smaller."""
+    """All stages use a mask computed from the batch, and each block returns two tensors and a None."""
 
     def model(self) -> nn.Module:
         return MaskedNet()
@@ -65,7 +65,7 @@ class Attends(nn.Module):
 
 
 class ByAnother(nn.Module):
-    """Makes tensors by the device, type, size and shape of others that it has computed, before the blocks, between and after them."""
+    """Creates tensors from the device, dtype and shape of activations, before, between and after the blocks."""
 
     def __init__(self) -> None:
         super().__init__()

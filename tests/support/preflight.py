@@ -9,6 +9,6 @@ from weft.patterns.preflight.trial import preflight
 
 
 def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:
-    """All that is done before workers start, in this process."""
+    """Run the preflight and the pattern's checks in this process."""
     config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle")
     pattern.groups(preflight(task, pattern, config), workers)

@@ -1,4 +1,4 @@
-"""Tiny Hugging Face models with random weights, saved as the hub's are, and a table of texts for them."""
+"""Tiny Hugging Face models with random weights in the hub's format, and a CSV file of texts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrs"]
-#: The table of embeddings is far larger than all else, so that it shows wherever it is sent.
+#: The embedding table dominates the model's size, so sending it is visible in the traffic.
 SIZES = {"vocab_size": 20_000, "hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
-#: Without dropout, which draws other values in each worker than in one process.
+#: Dropout is off, because workers sample different masks than a single process.
 FAMILIES: dict[str, dict[str, Any]] = {
     "bert": {"intermediate_size": 32, "hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0},
     "gpt2": {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 2, "eos_token_id": 3},
@@ -31,7 +31,7 @@ def save_model(family: str, folder: Path, **options: Any) -> None:
 
 
 def save_texts(file: Path) -> None:
-    """Sixty texts of unequal lengths, so that some batches are padded and some are not."""
+    """Write 60 texts of different lengths, so that only some batches are padded."""
     rng = random.Random(0)
     texts = [" ".join(rng.choices(WORDS[5:], k=rng.randint(3, 6))) for _ in range(60)]
     file.write_text("text,label\n" + "".join(f"{text},{'xyz'[ord(text[0]) % 3]}\n" for text in texts))

@@ -1,4 +1,4 @@
-"""Run folders made of events by hand: every state that a run can be found in, without running one."""
+"""Run folders built from synthetic events, so that tests can cover any run state without training."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def usage(at: float, member: int, pid: int, **values: Any) -> Event:
 
 
 def whole_run(workers: int = 2, steps: int = 40, losses: list[float | None] | None = None) -> list[Event]:
-    """From plan to finished; ten steps a tick, half a second apart."""
+    """Return the events of a finished run, with a tick of ten steps every half second."""
     losses = losses or [2.0 / (k + 1) for k in range(steps)]
     out = [event("plan", 0.0, text="")]
     out += [event("started", 0.1, m, pid=100 + m) for m in range(workers)]

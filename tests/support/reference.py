@@ -1,4 +1,4 @@
-"""The independent truth of the laws: a plain single-process torch loop on the global batches, and tasks to run it on."""
+"""Reference implementations in plain single-process PyTorch, and tasks to run them on."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def train_plainly(
     clip: float | None = None,
     joined: Callable[[], Iterable[np.ndarray]] | None = None,
 ) -> dict[str, Tensor]:
-    """Final parameters of one process that takes each global batch at once."""
+    """Train one process on the global batches, and return the final parameters."""
     seed(key_int(run_seed, "data"))
     train, _ = task.data()
     seed(key_int(run_seed, "init"))
@@ -59,7 +59,7 @@ def train_plainly(
 
 
 def train_on_all(task: weft.Task, steps: int) -> dict[str, Tensor]:
-    """One process whose every batch is the whole training set, so that order does not matter: its model's state."""
+    """Train one process with the full training set as every batch, and return the model's state."""
     batch = [torch.stack(column).double() for column in zip(*task.data()[0], strict=True)]
     model = task.model().double()
     optimizer = task.optimizer(list(model.parameters()))
@@ -73,8 +73,10 @@ def train_on_all(task: weft.Task, steps: int) -> dict[str, Tensor]:
 def train_ahead(
     task: weft.Task, steps: int, ahead: float, start: int = 0, batch: int = 24, run_seed: int = 0, restart: int = 0
 ) -> tuple[dict[str, Tensor], float]:
-    """One process whose gradients are of where its last three versions since ``restart`` lead, by Lagrange's polynomial: final parameters, and
-    their held-out loss."""
+    """Train one process with gradients at extrapolated parameters. Return final parameters and validation loss.
+
+    The extrapolation is the Lagrange polynomial through the last three versions since ``restart``.
+    """
     seed(key_int(run_seed, "data"))
     train, test = task.data()
     seed(key_int(run_seed, "init"))
@@ -154,7 +156,7 @@ def widened(tensor: Tensor) -> Tensor:
 
 
 class Regression(weft.Task):
-    """A small MLP with momentum SGD and a schedule; 211 examples, so epochs end in odd batches."""
+    """A small MLP with momentum SGD and a schedule. It has 211 examples, so each epoch ends in a short batch."""
 
     defaults = weft.Defaults(batch=24, steps=20, epochs=None)
 
@@ -185,14 +187,14 @@ class Regression(weft.Task):
 
 
 class NarrowLM(CodeLM):
-    """The shipped language model, with heads for two or four workers and hardly anything to compute."""
+    """A tiny version of the built-in language model, whose heads divide among two or four workers."""
 
     def model(self) -> nn.Module:
         return ByteTransformer(32, self.layers, 4, self.seq_len)
 
 
 class Merging(nn.Linear):
-    """A LoRA layer whose eval() puts the product into the weight, and whose train() takes it out again."""
+    """A LoRA layer that merges its adapter into the weight in eval(), and unmerges it in train()."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__(inputs, outputs)
@@ -211,7 +213,7 @@ class Merging(nn.Linear):
 
 
 class Augmented(Regression):
-    """Noise from Python's and numpy's generators, as datasets like to take it, and from torch's."""
+    """Adds noise from the global generators of Python, NumPy and torch."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
@@ -219,9 +221,11 @@ class Augmented(Regression):
 
 
 class Odd(weft.Task):
-    """Everything that data parallelism can get wrong without randomness: tied, frozen and sometimes unused weights, an
-    embedding with sparse gradients, batches that are dicts, a weighted loss whose weights are not example counts, and
-    weight decay, by which zeros in place of no gradient would move unused weights."""
+    """The deterministic edge cases of data parallelism.
+
+    It has tied, frozen and conditionally unused weights, sparse gradients, dict batches, and loss weights that are not
+    example counts. Weight decay would change an unused weight if its missing gradient became zero.
+    """
 
     defaults = weft.Defaults(batch=16, steps=12, epochs=None)
 
@@ -245,7 +249,7 @@ class Odd(weft.Task):
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         params = list(params)
-        table = [p for p in params if p.shape == (12, 4)]  # SGD takes sparse gradients without weight decay only
+        table = [p for p in params if p.shape == (12, 4)]  # SGD does not support weight decay with sparse gradients
         rest = [p for p in params if p.shape != (12, 4)]
         return torch.optim.SGD([{"params": table}, {"params": rest, "weight_decay": 0.1}], lr=0.02)
 
@@ -284,7 +288,7 @@ class OddNet(nn.Module):
 
 
 class Ragged(Regression):
-    """Examples of different length; the loss is the mean over all their numbers, so weights are not example counts."""
+    """Variable-length examples. The loss is a mean over all their rows, so its weight is not the example count."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         generator = torch.Generator().manual_seed(3)
@@ -317,9 +321,11 @@ def train_apart(
     run_seed: int = 0,
     shares: Callable[[int], Iterable[np.ndarray]] | None = None,
 ) -> dict[str, Tensor]:
-    """Local SGD by its definition, in one process: a model and an optimizer per island, a list of tensors for the rest.
+    """Run local SGD in one process, with a model and an optimizer per island.
 
-    ``meet_at``: steps after which all meet besides (evaluations, saves). ``shares(rank)``: what the rank draws, in turn.
+    Args:
+        sync_at: Additional steps after which the models are averaged, as for evaluations and checkpoints.
+        shares: Maps a rank to the example indices of its local batches.
     """
     seed(key_int(run_seed, "data"))
     train, _ = task.data()

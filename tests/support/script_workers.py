@@ -68,7 +68,7 @@ def from_source(source: str) -> Callable[[], Any]:
 
 
 def init_process_group(backend: str = "gloo") -> None:
-    """What a script under ``on_workers`` calls in place of torch's function."""
+    """Replace ``torch.distributed.init_process_group`` in a script under ``on_workers``."""
     seat = this_process().seat
     store = torch.distributed.PrefixStore("script", seat.store)
     torch.distributed.init_process_group(backend, store=store, rank=seat.spec.member, world_size=seat.world)

@@ -14,7 +14,7 @@ TIME = 11
 
 
 class Cell(nn.Module):
-    """A recurrence of one's own, time first; its state is two tensors."""
+    """A custom time-major recurrent layer whose state is two tensors."""
 
     time_dim = 0
 
@@ -42,7 +42,7 @@ class Deep(nn.Module):
 
 
 class Net(nn.Module):
-    """Before the recurrent blocks one that is not, between them another; the end takes all that the last one makes, and its state."""
+    """Mixes recurrent and feed-forward blocks. The head uses the last recurrent block's outputs and state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -105,6 +105,6 @@ class Sequences(Regression):
         return TensorDataset(x[:211], y[:211]), TensorDataset(x[211:], y[211:])
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, tuple[Tensor, float]]:
-        """Without the loss, which is added."""
+        """Omit the loss, which Weft adds."""
         x, y = batch
         return {"error": ((model(x) - y).abs().sum(), len(x))}

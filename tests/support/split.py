@@ -19,7 +19,10 @@ STEPS = 5
 
 
 class Wide(Regression):
-    """A stranger's MLP: pairs, a lone Linear, a norm between; dropout within a pair, where workers hold different columns, and outside."""
+    """An MLP without a tensor plan: column/row pairs, an unpaired Linear and a LayerNorm.
+
+    Dropout is applied both to sharded activations within a pair and to replicated ones outside it.
+    """
 
     dropout = 0.0
 
@@ -43,7 +46,7 @@ class Gated(nn.Module):
     def __init__(self, dropout: float) -> None:
         super().__init__()
         self.gate, self.up, self.down = nn.Linear(4, 12), nn.Linear(4, 12), nn.Linear(12, 1)
-        self.scale = nn.Parameter(torch.ones(12))  # whole on all, though what it scales is in parts
+        self.scale = nn.Parameter(torch.ones(12))  # replicated, but multiplies a sharded activation
         self.dropout = dropout
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -61,13 +64,13 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
 
 
 class Reads(Regression):
-    """What is in parts, as a number: it is that of the whole, on every worker."""
+    """Reduces a sharded activation to a Python scalar, which must have the unsharded value on every worker."""
 
     def model(self) -> nn.Module:
         return ReadsNet()
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
-        return {"up": "column", "down": "row"}  # found by itself, the pair would stay whole, for this exchange
+        return {"up": "column", "down": "row"}  # the automatic plan would not shard this pair, because of the reduction
 
 
 class ReadsNet(nn.Module):
@@ -81,11 +84,11 @@ class ReadsNet(nn.Module):
 
 
 class Counted(Ragged, Wide):
-    """Weights are numbers of the task's own, not of examples."""
+    """The task defines its own loss weights, which are not example counts."""
 
 
 class HalfFrozen(Counted):
-    """All that one stage holds is frozen."""
+    """All parameters of one pipeline stage are frozen."""
 
     def model(self) -> nn.Module:
         layers = [nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)]
@@ -100,7 +103,7 @@ class SGDLM(NarrowLM):
 
 
 class Stepped(Wide):
-    """AdamW as it is asked for, with weight decay."""
+    """AdamW with weight decay and the given implementation flags."""
 
     def __init__(self, **how: bool) -> None:
         super().__init__("adamw")
@@ -111,7 +114,7 @@ class Stepped(Wide):
 
 
 class Broad(Regression):
-    """Matrices of 4096 numbers, so that also a half of one is large enough to be compressed."""
+    """Weight matrices of 4096 elements, so that even half of one is large enough to compress."""
 
     def model(self) -> nn.Module:
         return BroadNet()
@@ -142,11 +145,11 @@ class Pair(nn.Module):
         return x + self.down(torch.tanh(self.up(x)))
 
 
-LENGTH = 5  # of two workers or three, none has as much as another; of four, the last has none
+LENGTH = 5  # splits unevenly among two or three workers, and leaves the last of four empty
 
 
 class Layer(nn.Module):
-    """Norms before and after, a gate that is whole on all, dropout outside the pair."""
+    """A pair of layers with a LayerNorm before and after it, a replicated gate, and dropout on its output."""
 
     def __init__(self, dropout: float) -> None:
         super().__init__()
@@ -170,7 +173,7 @@ class ShortSequences(Regression):
         return SequenceNet(self.dropout)
 
     def evaluate(self, model: nn.Module, batch: Any) -> Any:
-        with torch.inference_mode():  # in which torch shows what it composes of other operations
+        with torch.inference_mode():  # composite operators are dispatched undecomposed in this mode
             return super().evaluate(model, batch)
 
 

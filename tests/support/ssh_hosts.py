@@ -76,7 +76,7 @@ class SshHost:
         self.host.run(["ip", "link", "set", "eth0", "up" if is_connected else "down"])
 
     def destroy(self) -> None:
-        """Lose the host without a word to the others, with all its processes and its disk."""
+        """Destroy the host with its processes and its disk, without notifying the other hosts."""
         self.connect(False)
         self.host._end()
 

@@ -1,4 +1,4 @@
-"""What "the same state" means here: equal types, equal keys in equal order, equal bits."""
+"""Exact comparison of nested state: types, keys, key order and bits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def assert_same(a: Any, b: Any, at: str = "state") -> None:
         for i, (x, y) in enumerate(zip(a, b, strict=True)):
             assert_same(x, y, f"{at}.{i}")
     else:
-        assert repr(a) == repr(b), at  # repr tells -0.0 from 0.0, and nan is nan
+        assert repr(a) == repr(b), at  # repr distinguishes -0.0 from 0.0, and makes NaN equal to NaN
 
 
 def bits(tensor: torch.Tensor) -> list[int]:

@@ -1,4 +1,4 @@
-"""Files to stream, shared by tests: every record carries its number."""
+"""Shard files for streaming tests. Every record contains its ID."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ FORMATS = ("npy", "csv", "parquet", "lines")
 
 
 def write_shards(folder: Path, sizes: list[int], kind: str, first: int = 0) -> str:
-    """One file for each size, records numbered through all of them; the glob that finds the files."""
+    """Write one file per size, with consecutive record IDs, and return a glob that matches the files."""
     folder.mkdir(parents=True, exist_ok=True)
     suffix = "txt" if kind == "lines" else kind
     for k, size in enumerate(sizes):
@@ -25,7 +25,7 @@ def write(path: Path, ids: np.ndarray, kind: str) -> Path:
     elif kind == "lines":
         path.write_text("".join(f"line {i}{'é' * (i % 5)}\n" for i in ids))
     elif kind == "csv":
-        # every third value holds what makes CSV hard: commas, quotes, newlines
+        # Every third value contains commas, quotes and a newline.
         rows = [f'{i},{i / 2},"a, ""b""\nc{i}"' if i % 3 == 0 else f"{i},{i / 2},plain" for i in ids]
         path.write_text("\n".join(["id,half,text", *rows, ""]))
     else:
@@ -38,7 +38,7 @@ def write(path: Path, ids: np.ndarray, kind: str) -> Path:
 
 
 def ids_of(records: object) -> list[int]:
-    """The numbers that ``write`` put into records."""
+    """Return the IDs that ``write`` stored in the records."""
     if isinstance(records, dict):
         return [int(i) for i in records["id"]]
     if isinstance(records, np.ndarray) and records.dtype == object:

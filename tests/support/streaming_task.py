@@ -1,4 +1,4 @@
-"""A task whose workers keep a notebook: which examples each update used, and which files were opened."""
+"""A task whose workers log the examples of each update and the files that they open."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from weft.data import Shards
 
 
 class Counting(IterableDataset):
-    """0..n-1; ``length``: what it says that it has."""
+    """Yields 0 to n-1. ``length`` is the value of ``__len__``, which may be wrong."""
 
     def __init__(self, n: int, length: int | None = None) -> None:
         self.n = n
@@ -32,7 +32,7 @@ class Counting(IterableDataset):
 
 
 class Shuffled(Counting):
-    """In an order drawn from torch's global generator, with noise from it at every example."""
+    """Shuffles with torch's global generator, and also advances that generator for every example."""
 
     def __iter__(self) -> Iterator[Tensor]:
         for i in torch.randperm(self.n):
@@ -40,7 +40,7 @@ class Shuffled(Counting):
 
 
 class Stateful(Counting):
-    """By torchdata's convention; it would raise if a resume made it begin anew instead."""
+    """Saves and restores its position through torchdata's ``state_dict`` protocol."""
 
     at = epoch = 0
     restored = False
@@ -67,7 +67,7 @@ STREAMS = {"counting": Counting, "shuffled": Shuffled, "stateful": Stateful}
 
 
 class Watched(weft.Task):
-    """``data``: a glob of shards whose records carry ids; or the name of a stream of ``n``."""
+    """``data`` is a glob of shards whose records contain IDs, or the name of a stream of ``n`` examples."""
 
     defaults = weft.Defaults(batch=10, steps=50, epochs=None)
 
@@ -110,9 +110,7 @@ class Watched(weft.Task):
         return torch.optim.SGD(params, lr=0.1, momentum=0.9)
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
-        self.clock = torch.optim.lr_scheduler.LambdaLR(
-            optimizer, lambda step: 1.0
-        )  # its state is saved: it tells the step
+        self.clock = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)  # a checkpointed step counter
         return self.clock
 
 

@@ -12,7 +12,7 @@ def german(x: float) -> str:
 
 
 def spreadsheet(rows: list[tuple[Any, ...]]) -> bytes:
-    """The least that is an .xlsx file."""
+    """Return a minimal .xlsx file."""
     main, kinds = "http://schemas.openxmlformats.org/", "application/vnd.openxmlformats-officedocument.spreadsheetml."
     relation = f"{main}officeDocument/2006/relationships"
 

@@ -22,7 +22,7 @@ class Residual(nn.Module):
 
 
 class Stack(nn.Module):
-    """``out`` stands before what computes first."""
+    """The layers are registered in a different order than they run."""
 
     def __init__(self, block: Callable[[], nn.Module] = Residual, out: int = 1) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ class Stack(nn.Module):
 
 
 class Deep(Regression):
-    """Blocks of odd sizes, which no number of workers divides; one frozen, one parameter outside all blocks."""
+    """Layers that shard unevenly, one of them frozen, and a parameter outside all blocks."""
 
     def model(self) -> nn.Module:
         return DeepNet()
@@ -57,8 +57,11 @@ class DeepNet(nn.Module):
 
 
 class Masked(Regression):
-    """Of an example up to four values count, and often none: the mean over nothing is not a number, and neither are its gradients. The first examples have
-    none, nor has the last half of those held out."""
+    """A masked loss with up to four targets per example, and often none.
+
+    Without any target, the loss and its gradients are NaN. The first training examples and the second half of the
+    validation set have no targets.
+    """
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 4))
@@ -82,7 +85,7 @@ class Masked(Regression):
 
 
 class MaxNorm(Regression):
-    """Its lookups write: rows that are too long are cut. No row of the first is, so that at first no value changes."""
+    """An embedding with ``max_norm``, whose lookups renormalize rows in place. No row exceeds it initially."""
 
     def model(self) -> nn.Module:
         model = nn.Sequential(nn.Embedding(4, 8, max_norm=0.5), nn.Linear(8, 1))

@@ -13,7 +13,7 @@ LIMIT_S = 100.0
 
 
 def torchrun(*command: str, nproc: int = 2, options: tuple[str, ...] = (), **more: object) -> subprocess.Popen[str]:
-    """One host. --standalone takes a free port."""
+    """Start torchrun on one host. --standalone picks a free port."""
     return subprocess.Popen(
         [*TORCHRUN, "--standalone", "--nproc-per-node", str(nproc), *options, *command],
         stdout=subprocess.PIPE,
@@ -48,7 +48,7 @@ def on_two_hosts(pair: list[Host], arguments_: list[str], *options: str, nproc: 
 def on_host(
     pair: list[Host], k: int, arguments_: list[str], *options: str, nproc: int = 1, nodes: str = "2", **more: object
 ) -> subprocess.Popen[str]:
-    """torchrun on one of them; the names of these hosts are not known to each other, so addresses are given."""
+    """Start torchrun on host ``k``. Use addresses, because the hosts cannot resolve each other's names."""
     meet = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{pair[0].address}:29400", "--rdzv-id", "two"]
     conf = ["--rdzv-conf", f"is_host={int(k == 0)},last_call_timeout=1", "--local-addr", pair[k].address]
     command = [*TORCHRUN, "--nnodes", nodes, "--nproc-per-node", str(nproc), *meet, *conf, *options, *arguments_]

@@ -1,4 +1,4 @@
-"""Reads back what MLflow's file store, an offline folder of W&B and TensorBoard's files hold."""
+"""Readers for MLflow's file store, W&B's offline folders and TensorBoard's event files."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 Curves = dict[str, list[tuple[int, float]]]
-BLOCK, HEADER = 32768, 7  # of a LevelDB log, which a .wandb file is
+BLOCK, HEADER = 32768, 7  # a .wandb file is a LevelDB log
 
 
 def local_only(place: Path) -> dict[str, str]:
-    """The environment in which both libraries write below ``place`` and talk to nobody."""
+    """Return an environment in which MLflow and W&B write below ``place`` and do not use the network."""
     return {
         "MLFLOW_TRACKING_URI": str(place / "mlruns"),
         "MLFLOW_DISABLE_TELEMETRY": "true",
@@ -39,7 +39,7 @@ class Stored:
 
 
 def read_mlflow(store: Path) -> Stored:
-    """The one run in it."""
+    """Read the only run in the store."""
     import yaml
 
     def texts(folder: Path) -> dict[str, str]:
@@ -62,7 +62,7 @@ def log_entries(data: bytes) -> Iterator[bytes]:
         _, length, kind = struct.unpack_from("<IHB", data, at)
         entry += data[at + HEADER : at + HEADER + length]
         at += HEADER + length
-        if kind in (1, 4):  # a whole entry, or its last part
+        if kind in (1, 4):  # a full entry, or the last fragment of one
             yield entry
             entry = b""
         if -at % BLOCK < HEADER:
@@ -70,7 +70,7 @@ def log_entries(data: bytes) -> Iterator[bytes]:
 
 
 def read_wandb(place: Path) -> Stored:
-    """All offline folders, one for each launch, in their order."""
+    """Read all offline folders in order. Each launch creates one."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     def plain(items: Any) -> dict[str, Any]:

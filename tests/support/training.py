@@ -30,7 +30,7 @@ def train(tmp_path: Path, task: weft.Task, workers: int, **settings: Any) -> dic
 
 
 class OneTwoFive(partition.Partitioner):
-    """Three shards of 1:2:5."""
+    """Three shards with sizes in the ratio 1:2:5."""
 
     name = "one-two-five"
 
