@@ -13,7 +13,7 @@ def everything_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def helpers() -> Iterator[ThreadPoolExecutor]:
+def thread_pool() -> Iterator[ThreadPoolExecutor]:
     """Threads for the workers that join a run."""
     with ThreadPoolExecutor(4) as pool:
         yield pool

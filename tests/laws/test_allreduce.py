@@ -104,22 +104,22 @@ def test_dropout_is_reproducible(tmp_path: Path) -> None:
     assert all(torch.equal(first[n], again[n]) for n in first)
 
 
-drawn: list[tuple[float, float, float]] = []
+samples: list[tuple[float, float, float]] = []
 
 
-class Draws(Regression):
+class RecordsSamples(Regression):
     """Records a sample from each of the three global generators, for each rank and step."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if model.training:
-            drawn.append((torch.rand(()).item(), float(np.random.rand()), random.random()))
+            samples.append((torch.rand(()).item(), float(np.random.rand()), random.random()))
         return super().loss(model, batch)
 
 
 def test_noise_differs_between_ranks_and_steps(tmp_path: Path) -> None:
-    drawn.clear()
-    train(tmp_path, Draws(), 3, batch=24, steps=4)
-    steps = drawn[-3 * 4 :]  # earlier samples come from the preflight
+    samples.clear()
+    train(tmp_path, RecordsSamples(), 3, batch=24, steps=4)
+    steps = samples[-3 * 4 :]  # earlier samples come from the preflight
     for generator in zip(*steps, strict=True):
         assert len(set(generator)) == 3 * 4
 

@@ -57,9 +57,9 @@ def changes(run_dir: str | Path) -> list[tuple[int, list[int]]]:
 @pytest.mark.parametrize(("name", "workers"), rest_full([("ragged", 3), ("odd", 4), ("adamw", 2)]))
 def test_balanced_run_equals_one_process(tmp_path: Path, name: str, workers: int) -> None:
     make, batch = TASKS[name]
-    truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
+    expected = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
     result = weft.run(make(), workers=workers, **settings(tmp_path, batch))
-    assert distance(final_parameters(result.run_dir), truth) <= EQUAL
+    assert distance(final_parameters(result.run_dir), expected) <= EQUAL
     found = changes(result.run_dir)
     assert found
     last = found[-1][1]
@@ -93,9 +93,9 @@ def test_uneven_local_batches_are_weighted_correctly(tmp_path: Path, prescribed:
     cuts = itertools.cycle([[1, 2, 5], [5, 1, 2], [0, 3, 5], [8, 0, 0]])
     record = [(step, shares) for step, shares in zip(range(1, 15), cuts, strict=False)]
     prescribed(record)
-    truth = train_plainly(Ragged(), steps=15, batch=8, run_seed=3)
+    expected = train_plainly(Ragged(), steps=15, batch=8, run_seed=3)
     result = weft.run(Ragged(), workers=3, **settings(tmp_path, 8, steps=15))
-    assert distance(final_parameters(result.run_dir), truth) <= EQUAL
+    assert distance(final_parameters(result.run_dir), expected) <= EQUAL
     assert changes(result.run_dir) == record
 
 
@@ -106,12 +106,12 @@ def test_replaying_recorded_batch_sizes_is_bit_exact(tmp_path: Path, prescribed:
     first = weft.run(Augmented(), workers=3, **settings(tmp_path, 20, run_dir=tmp_path / "first", dtype="float32"))
     record = changes(first.run_dir)
     assert record
-    truth = final_parameters(first.run_dir)
+    expected = final_parameters(first.run_dir)
     for name, shares, same in [("again", record, True), ("other", [], False)]:
         prescribed(shares)
         result = weft.run(Augmented(), workers=3, **settings(tmp_path, 20, run_dir=tmp_path / name, dtype="float32"))
         got = final_parameters(result.run_dir)
-        assert all(torch.equal(got[n], truth[n]) for n in truth) == same
+        assert all(torch.equal(got[n], expected[n]) for n in expected) == same
 
 
 @pytest.mark.full
@@ -119,10 +119,10 @@ def test_replaying_recorded_batch_sizes_is_bit_exact(tmp_path: Path, prescribed:
 @pytest.mark.parametrize("failed_at", rest_soak([17, 9, 26]))
 def test_resume_keeps_the_recorded_batch_sizes(tmp_path: Path, failed_at: int) -> None:
     job = settings(tmp_path, 21, save_every=3)
-    truth = final_parameters(weft.run(Augmented(), workers=3, **job | {"run_dir": tmp_path / "truth"}).run_dir)
+    expected = final_parameters(weft.run(Augmented(), workers=3, **job | {"run_dir": tmp_path / "truth"}).run_dir)
     weft.run(Augmented(), workers=3, **job, restarts=1, faults=[raise_error(rank=1, step=failed_at)])
     got = final_parameters(tmp_path / "run")
-    assert all(torch.equal(got[n], truth[n]) for n in truth)
+    assert all(torch.equal(got[n], expected[n]) for n in expected)
     manifest = json.loads(next((tmp_path / "run" / "checkpoints").glob("*40/manifest.json")).read_text())
     assert json.dumps(changes(tmp_path / "run")[-1][1]) in json.dumps(manifest)
 
@@ -137,8 +137,8 @@ def test_resume_can_change_world_size_and_balancing(tmp_path: Path, change: dict
     before = len(changes(tmp_path / "run"))
     assert before
     weft.resume(tmp_path / "run", task=Regression(), **change)
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     rebalanced = len(changes(tmp_path / "run")) > before
     assert rebalanced == (change.get("workers", 0) > 1)  # a resize resets the sizes, so they are rebalanced
 

@@ -121,7 +121,7 @@ class Visits(weft.Task):
         return torch.optim.SGD(params, lr=1e-3)
 
 
-def alone(task: Visits) -> tuple[dict[str, Tensor], float]:
+def train_one_process(task: Visits) -> tuple[dict[str, Tensor], float]:
     """Train on the full batch in plain PyTorch, and return the parameters and the validation loss."""
     train, test = task.data()
     model = task.model()
@@ -169,7 +169,7 @@ def test_any_batch_container_is_weighted_by_its_examples_and_keeps_its_dtypes(
 ) -> None:
     task, (how, workers, cluster) = Visits(form), PATTERNS[pattern]
     run = weft.run(task, how, cluster, workers=workers, run_dir=tmp_path / "run", partition="shuffle", steps=STEPS)
-    parameters, loss = alone(task)
+    parameters, loss = train_one_process(task)
     found = final_parameters(tmp_path / "run")
     opened = parameters.pop("opened")
     assert found.pop("opened", opened) == opened

@@ -37,7 +37,7 @@ JOB: dict[str, Any] = {
     **{"workers": 2, "steps": STEPS, "dtype": "float64", "eval_every": EVERY, "save_every": 4, "keep": 1},
     **{"keep_best": "loss", "stop_early": f"loss:patience={PATIENCE}"},
 }
-QUICK = JOB | {"cluster": "inprocess"}
+IN_THREADS = JOB | {"cluster": "inprocess"}
 REPLICATED = weft.ParameterServer(servers=3, replicas=2)
 
 
@@ -46,7 +46,7 @@ class Plateau(Regression):
         return ReduceLROnPlateau(optimizer, factor=0.7, patience=1)
 
 
-class Truth(NamedTuple):
+class Reference(NamedTuple):
     steps: int
     last: dict[str, Tensor]
     best_step: int
@@ -60,7 +60,7 @@ def held_out_loss(model: nn.Module) -> float:
 
 
 @pytest.fixture(scope="module")
-def truth() -> Truth:
+def expected() -> Reference:
     task = Plateau()
     seed(key_int(0, "data"))
     train, _ = task.data()
@@ -79,18 +79,18 @@ def truth() -> Truth:
                 best = (step, loss, copy.deepcopy(model.state_dict()))
             if step == best[0] + PATIENCE * EVERY:
                 assert optimizer.param_groups[0]["lr"] < 0.03
-                return Truth(step, model.state_dict(), *best)
+                return Reference(step, model.state_dict(), *best)
     raise AssertionError("the plain loop does not end early")
 
 
-def check_equal(result: weft.RunResult, truth: Truth) -> None:
-    assert (result.steps, result.best_step) == (truth.steps, truth.best_step)
-    assert f"since step {truth.best_step}" in result.ended_early
-    assert result.best_metrics["loss"] == pytest.approx(truth.best_loss, rel=1e-9)
-    assert distance(result.model().state_dict(), truth.last) < 1e-9
-    assert distance(result.model(best=True).state_dict(), truth.best) < 1e-9
+def check_equal(result: weft.RunResult, expected: Reference) -> None:
+    assert (result.steps, result.best_step) == (expected.steps, expected.best_step)
+    assert f"since step {expected.best_step}" in result.ended_early
+    assert result.best_metrics["loss"] == pytest.approx(expected.best_loss, rel=1e-9)
+    assert distance(result.model().state_dict(), expected.last) < 1e-9
+    assert distance(result.model(best=True).state_dict(), expected.best) < 1e-9
     saved = checkpoint.list_checkpoints(Path(result.run_dir) / "checkpoints")
-    assert [checkpoint.step_of(path) for path in saved] == [truth.best_step, truth.steps]
+    assert [checkpoint.step_of(path) for path in saved] == [expected.best_step, expected.steps]
 
 
 def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
@@ -113,19 +113,19 @@ def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
 @pytest.mark.parametrize(
     "pattern", [weft.AllReduce(shared_step="on"), "sharded", weft.Pipeline(schedule="1f1b")], ids=str
 )
-def test_equals_a_plain_loop(tmp_path: Path, truth: Truth, pattern: Any) -> None:
-    check_equal(weft.run(Plateau(), pattern=pattern, run_dir=tmp_path, **JOB), truth)
+def test_equals_a_plain_loop(tmp_path: Path, expected: Reference, pattern: Any) -> None:
+    check_equal(weft.run(Plateau(), pattern=pattern, run_dir=tmp_path, **JOB), expected)
 
 
-def test_two_servers_equal_a_plain_loop(tmp_path: Path, truth: Truth) -> None:
-    check_equal(weft.run(Plateau(), pattern=weft.ParameterServer(servers=2), run_dir=tmp_path, **QUICK), truth)
+def test_two_servers_equal_a_plain_loop(tmp_path: Path, expected: Reference) -> None:
+    check_equal(weft.run(Plateau(), pattern=weft.ParameterServer(servers=2), run_dir=tmp_path, **IN_THREADS), expected)
 
 
 @pytest.mark.parametrize(
     "pattern", [weft.LocalSGD(every=EVERY), weft.Gossip(), weft.Federated(clients=4, local_steps=2)], ids=str
 )
 def test_patterns_with_local_updates_stop_and_resume_consistently(tmp_path: Path, pattern: Any) -> None:
-    job = QUICK | {"pattern": pattern, "steps": 5000, "save_every": 2 * EVERY}
+    job = IN_THREADS | {"pattern": pattern, "steps": 5000, "save_every": 2 * EVERY}
     whole = weft.run(Plateau(), run_dir=tmp_path / "whole", **job)
     check_consistent(whole)
     with pytest.raises(weft.MemberFailed):
@@ -135,9 +135,9 @@ def test_patterns_with_local_updates_stop_and_resume_consistently(tmp_path: Path
     assert distance(resumed.model().state_dict(), whole.model().state_dict()) == 0
 
 
-def broken_off(run_dir: Path, step: int) -> Path:
+def failed_run(run_dir: Path, step: int) -> Path:
     with pytest.raises(weft.MemberFailed):
-        weft.run(Plateau(), run_dir=run_dir, faults=[raise_error(1, step)], **QUICK)
+        weft.run(Plateau(), run_dir=run_dir, faults=[raise_error(1, step)], **IN_THREADS)
     return run_dir
 
 
@@ -149,29 +149,29 @@ def broken_off(run_dir: Path, step: int) -> Path:
         pytest.param(11, "ps", marks=pytest.mark.ci),
     ],
 )
-def test_resume_keeps_the_patience_counter(tmp_path: Path, truth: Truth, after_best: int, pattern: str) -> None:
-    broken_off(tmp_path, truth.best_step + after_best)
-    check_equal(weft.resume(tmp_path, task=Plateau(), pattern=pattern, workers=3), truth)
+def test_resume_keeps_the_patience_counter(tmp_path: Path, expected: Reference, after_best: int, pattern: str) -> None:
+    failed_run(tmp_path, expected.best_step + after_best)
+    check_equal(weft.resume(tmp_path, task=Plateau(), pattern=pattern, workers=3), expected)
 
 
-def test_pause_does_not_count_toward_patience(tmp_path: Path, truth: Truth) -> None:
+def test_pause_does_not_count_toward_patience(tmp_path: Path, expected: Reference) -> None:
     """`weft tune` pauses its trials in this way."""
     pause = Interrupts()
-    pause.pause_at = (truth.best_step + 1) / STEPS
+    pause.pause_at = (expected.best_step + 1) / STEPS
     with pytest.raises(Paused):
-        weft.resume(broken_off(tmp_path, 2), task=Plateau(), interrupts=pause)
-    check_equal(weft.resume(tmp_path, task=Plateau()), truth)
+        weft.resume(failed_run(tmp_path, 2), task=Plateau(), interrupts=pause)
+    check_equal(weft.resume(tmp_path, task=Plateau()), expected)
 
 
-def test_changing_the_metric_resets_the_best_value(tmp_path: Path, truth: Truth) -> None:
+def test_changing_the_metric_resets_the_best_value(tmp_path: Path, expected: Reference) -> None:
     result = weft.resume(
-        broken_off(tmp_path, truth.steps - 1), task=Plateau(), keep_best="loss:max", stop_early="loss:max:patience=4"
+        failed_run(tmp_path, expected.steps - 1), task=Plateau(), keep_best="loss:max", stop_early="loss:max:patience=4"
     )
     assert result.resumed_at < result.best_step == result.steps - PATIENCE * EVERY
     assert "--keep-best was loss" in (tmp_path / "plan.json").read_text()
 
 
-class DiesSaving(Plateau):
+class KilledWhileSaving(Plateau):
     """Kills the first process that commits the checkpoint of ``step``, before or after the commit."""
 
     def __init__(self, step: int, when: str, mark: Path) -> None:
@@ -208,22 +208,22 @@ KILLS = [("restart", "steps", "after"), ("server", "best_step", "after"), ("new 
     ("recovery", "step", "when"),
     [*KILLS, *rest_soak([row for row in ALL_KILLS if row not in KILLS], keep=0)],
 )
-def test_killed_while_saving(tmp_path: Path, truth: Truth, recovery: str, step: str, when: str) -> None:
-    task = DiesSaving(getattr(truth, step), when, tmp_path / "died")
-    check_equal(weft.run(task, run_dir=tmp_path / "run", **JOB | RECOVERIES[recovery]), truth)
+def test_killed_while_saving(tmp_path: Path, expected: Reference, recovery: str, step: str, when: str) -> None:
+    task = KilledWhileSaving(getattr(expected, step), when, tmp_path / "died")
+    check_equal(weft.run(task, run_dir=tmp_path / "run", **JOB | RECOVERIES[recovery]), expected)
     assert task.mark.exists()
 
 
 @pytest.mark.multiprocess
-def test_restarted_server_keeps_the_patience_counter(tmp_path: Path, truth: Truth) -> None:
-    faults = [kill(2, truth.best_step + 5)]
-    check_equal(weft.run(Plateau(), pattern=REPLICATED, faults=faults, run_dir=tmp_path, **JOB), truth)
+def test_restarted_server_keeps_the_patience_counter(tmp_path: Path, expected: Reference) -> None:
+    faults = [kill(2, expected.best_step + 5)]
+    check_equal(weft.run(Plateau(), pattern=REPLICATED, faults=faults, run_dir=tmp_path, **JOB), expected)
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("when", "restarts"), [("before", None), ("after", 0)])
 def test_gossip_survives_the_loss_of_the_saving_peer(tmp_path: Path, when: str, restarts: int | None) -> None:
-    task = DiesSaving(4 * EVERY, when, tmp_path / "died")
+    task = KilledWhileSaving(4 * EVERY, when, tmp_path / "died")
     job = JOB | {"workers": 3, "steps": 5000, "link": "tcp", "restarts": restarts}
     check_consistent(weft.run(task, pattern="gossip", run_dir=tmp_path / "run", **job), rates=False)
     assert task.mark.exists()
@@ -308,20 +308,20 @@ def test_plateau_scheduler_uses_the_schedule_metric(tmp_path: Path) -> None:
 
 
 def test_cli_reports_and_exports_the_best_checkpoint(tmp_path: Path) -> None:
-    def said(line: str) -> str:
+    def output_of(line: str) -> str:
         done = CliRunner().invoke(app, line.replace("RUN", str(tmp_path)).split())
         assert done.exit_code == 0, done.output
         return " ".join(done.output.split())
 
-    told = said(
+    output = output_of(
         "run digits-mlp --cluster inprocess --stop-early accuracy:patience=2 --keep-best accuracy --run-dir RUN"
     )
     result = weft.RunResult.from_json(json.loads((tmp_path / "result.json").read_text()))
-    assert all(words in told for words in ("--eval-every", f"ended early at step {result.steps} of", "--best"))
-    listed = said("ckpt list RUN")
+    assert all(words in output for words in ("--eval-every", f"ended early at step {result.steps} of", "--best"))
+    listed = output_of("ckpt list RUN")
     assert listed.partition("(best accuracy)")[0].rpartition(" step ")[2].startswith(f"{result.best_step} ")
     assert listed.endswith(result.ended_early)
-    assert f"step {result.best_step} " in said("export RUN --best --to torch")
+    assert f"step {result.best_step} " in output_of("export RUN --best --to torch")
     before = torch.get_rng_state()
     assert distance(result.model(best=True).state_dict(), torch.load(tmp_path / "model.pt")) == 0
     assert torch.equal(before, torch.get_rng_state())

@@ -43,9 +43,9 @@ BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5",
 def test_local_sgd_with_lossless_compression_equals_the_reference(
     tmp_path: Path, compress: str, workers: int, island: int
 ) -> None:
-    truth = train_apart(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
+    expected = train_apart(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
     pattern = LocalSGD(every=4, island=island, compress=compress)
-    assert distance(train(tmp_path, Odd(), workers, pattern=pattern, batch=17, steps=STEPS), truth) <= EQUAL
+    assert distance(train(tmp_path, Odd(), workers, pattern=pattern, batch=17, steps=STEPS), expected) <= EQUAL
 
 
 class Cycled(Regression):
@@ -68,11 +68,11 @@ class Cycled(Regression):
             case "written as it was":
                 return lr_scheduler.CyclicLR(optimizer, 0.01, 0.1, step_size_up=4, base_momentum=0.9, max_momentum=0.9)
             case "late":
-                return Late(optimizer, lambda step: 1.0)
+                return LateMomentum(optimizer, lambda step: 1.0)
         raise AssertionError(self.name)
 
 
-class Late(lr_scheduler.LambdaLR):
+class LateMomentum(lr_scheduler.LambdaLR):
     """Sets the momentum only after the first optimizer step, so a dry run of the schedule does not reveal it."""
 
     def step(self, epoch: int | None = None) -> None:
@@ -81,7 +81,7 @@ class Late(lr_scheduler.LambdaLR):
             self.optimizer.param_groups[0]["betas"] = (0.9, 0.999)
 
 
-ALL_SENT = "topk:0.999999:full"  # sends all elements of small tensors, but applies momentum before compression
+FULL_RATE = "topk:0.999999:full"  # sends all elements of small tensors, but applies momentum before compression
 
 
 @pytest.mark.smoke
@@ -90,20 +90,20 @@ ALL_SENT = "topk:0.999999:full"  # sends all elements of small tensors, but appl
     ("compress", "schedule", "taken"),
     rest_full(
         [
-            (ALL_SENT, "cosine", True),
-            (ALL_SENT, "one cycle", False),
+            (FULL_RATE, "cosine", True),
+            (FULL_RATE, "one cycle", False),
             ("randomk:0.999999", "one cycle of the rate", True),
             ("randomk:0.999999", "cyclic", False),
-            (ALL_SENT, "written as it was", False),
+            (FULL_RATE, "written as it was", False),
         ],
         keep=2,
     ),
 )
 def test_momentum_is_applied_once_with_any_schedule(tmp_path: Path, schedule: str, taken: bool, compress: str) -> None:
-    truth = train_plainly(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
     pattern = AllReduce(compress=compress)
     got = train(tmp_path, Cycled(schedule), 2, pattern=pattern, batch=24, steps=STEPS)
-    assert distance(got, truth) <= EQUAL
+    assert distance(got, expected) <= EQUAL
     plan = (tmp_path / "run" / "plan.json").read_text()
     assert ("momentum of 0.9 is applied before" in plan) == taken
     assert ("changes the momentum during the run" in plan) != taken
@@ -113,17 +113,17 @@ def test_momentum_is_applied_once_with_any_schedule(tmp_path: Path, schedule: st
 @pytest.mark.usefixtures("everything_is_large")
 def test_run_fails_if_the_task_restores_the_optimizer_momentum(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="AdamW before compression.*The task set it back to 0.9"):
-        train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=ALL_SENT), batch=24, steps=STEPS)
+        train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=FULL_RATE), batch=24, steps=STEPS)
 
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", rest_full([ALL_SENT, "topk:1:full"]))
+@pytest.mark.parametrize("compress", rest_full([FULL_RATE, "topk:1:full"]))
 def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compress: str) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
     pattern = AllReduce(compress=compress, clip_norm=0.05)
     got = train(tmp_path, Regression(), 2, pattern=pattern, batch=24, steps=STEPS)
-    assert distance(got, truth) <= EQUAL
+    assert distance(got, expected) <= EQUAL
     noted = "clip_norm would clip the momentum" in (tmp_path / "run" / "plan.json").read_text()
     assert noted == (compress != "topk:1:full")
 
@@ -223,12 +223,12 @@ def test_compression_is_invariant_to_the_gradient_scale(tmp_path: Path, compress
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
-    ("strange", "says"), [(False, "compress=fp16 overflows above 65504. Use bf16 or int8"), (True, "Look for sqrt")]
+    ("strange", "message"), [(False, "compress=fp16 overflows above 65504. Use bf16 or int8"), (True, "Look for sqrt")]
 )
 def test_codec_overflow_is_distinguished_from_a_non_finite_task_gradient(
-    tmp_path: Path, strange: bool, says: str
+    tmp_path: Path, strange: bool, message: str
 ) -> None:
-    with pytest.raises(MemberFailed, match=says):
+    with pytest.raises(MemberFailed, match=message):
         train(tmp_path, Scaled(1.0 if strange else 1e7, strange), 2, pattern=AllReduce(compress="fp16"))
 
 
@@ -321,7 +321,7 @@ def test_plan_notes_when_compression_saves_no_bytes(compress: str, saves: bool, 
 # -- invalid options
 
 
-class By(Regression):
+class WithOptimizer(Regression):
     def __init__(self, optimizer: Any, **options: Any) -> None:
         self.make, self.options = optimizer, options
 
@@ -333,12 +333,36 @@ DGC = {"compress": "dgc:0.1"}
 
 
 @pytest.mark.parametrize(
-    ("task", "pattern", "options", "kind", "says"),
+    ("task", "pattern", "options", "kind", "message"),
     [
-        (By(optim.SGD), "allreduce", DGC, Incompatible, "not possible with the task's SGD: its momentum is 0"),
-        (By(optim.SGD, momentum=0.9, nesterov=True), "allreduce", DGC, Incompatible, "its nesterov, dampening or"),
-        (By(optim.Adam, weight_decay=0.1), "allreduce", DGC, Incompatible, "its weight_decay enters the momentum"),
-        (By(optim.RMSprop), "allreduce", DGC, Incompatible, "not possible with the task's RMSprop: it is not torch's"),
+        (
+            WithOptimizer(optim.SGD),
+            "allreduce",
+            DGC,
+            Incompatible,
+            "not possible with the task's SGD: its momentum is 0",
+        ),
+        (
+            WithOptimizer(optim.SGD, momentum=0.9, nesterov=True),
+            "allreduce",
+            DGC,
+            Incompatible,
+            "its nesterov, dampening or",
+        ),
+        (
+            WithOptimizer(optim.Adam, weight_decay=0.1),
+            "allreduce",
+            DGC,
+            Incompatible,
+            "its weight_decay enters the momentum",
+        ),
+        (
+            WithOptimizer(optim.RMSprop),
+            "allreduce",
+            DGC,
+            Incompatible,
+            "not possible with the task's RMSprop: it is not torch's",
+        ),
         (Odd(), "allreduce", DGC, Incompatible, "some gradients are sparse"),
         (
             Cycled("one cycle", "adamw"),
@@ -368,8 +392,8 @@ DGC = {"compress": "dgc:0.1"}
     ],
 )
 def test_incompatible_compression_is_rejected(
-    tmp_path: Path, task: weft.Task, pattern: str, options: dict[str, Any], kind: type, says: str
+    tmp_path: Path, task: weft.Task, pattern: str, options: dict[str, Any], kind: type, message: str
 ) -> None:
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         weft.run(task, pattern, "inprocess", pattern_options=options, workers=2, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists()

@@ -130,8 +130,8 @@ def by_the_papers(
         shares = [w / sum(weights) for w in weights]
         mean_length = sum(s * result[2] for s, result in zip(shares, results, strict=True))
         for k, p in enumerate(params):
-            ways = [(result[4][k] - result[3][k]) * (mean_length / result[2] if nova else 1) for result in results]
-            d = sum(s * less * way for s, less, way in zip(shares, late, ways, strict=True))
+            updates = [(result[4][k] - result[3][k]) * (mean_length / result[2] if nova else 1) for result in results]
+            d = sum(s * less * way for s, less, way in zip(shares, late, updates, strict=True))
             if dyn:
                 h[k] = h[k] - dyn / CLIENTS * sum(result[3][k] - x[k] for result in results)
                 d = d + h[k] / dyn
@@ -157,7 +157,7 @@ def by_the_papers(
 # -- limiting cases
 
 
-class WithSpare(Regression):
+class WithUnusedParameter(Regression):
     """Has an unused parameter. It gets no gradient, so weight decay must not change it."""
 
     def model(self) -> nn.Module:
@@ -171,10 +171,10 @@ class WithSpare(Regression):
 
 @pytest.mark.full
 def test_unused_parameter_is_not_updated(tmp_path: Path) -> None:
-    truth = train_plainly(WithSpare("plain"), steps=ROUNDS, batch=211, run_seed=3)
-    assert truth["spare"].tolist() == [1.0] * 3
-    got = federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), task=WithSpare("plain"), batch=211)
-    assert distance(got, truth) <= EQUAL
+    expected = train_plainly(WithUnusedParameter("plain"), steps=ROUNDS, batch=211, run_seed=3)
+    assert expected["spare"].tolist() == [1.0] * 3
+    got = federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), task=WithUnusedParameter("plain"), batch=211)
+    assert distance(got, expected) <= EQUAL
 
 
 # -- the algorithms
@@ -212,8 +212,8 @@ ALGORITHMS: dict[str, tuple[Federated, dict[str, Any]]] = {
 def test_equals_the_paper(tmp_path: Path, name: str, workers: int, stack: Any) -> None:
     pattern, same = ALGORITHMS[name]
     pattern = dataclasses.replace(pattern, clients=CLIENTS, rounds=ROUNDS, stack=stack)
-    truth = by_the_papers(Regression("plain"), partition="power-law", **same)
-    assert distance(federated(tmp_path, pattern, workers, partition="power-law"), truth) <= EQUAL
+    expected = by_the_papers(Regression("plain"), partition="power-law", **same)
+    assert distance(federated(tmp_path, pattern, workers, partition="power-law"), expected) <= EQUAL
 
 
 class Fused(Regression):
@@ -261,8 +261,8 @@ def test_parameters_with_equal_gradients_are_corrected_once_each(
     tmp_path: Path, options: dict[str, Any], same: dict[str, Any]
 ) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=4, stack="on", **options)
-    truth = by_the_papers(Offsets("plain"), steps=4, **same)
-    assert distance(federated(tmp_path, pattern, task=Offsets("plain")), truth) <= EQUAL
+    expected = by_the_papers(Offsets("plain"), steps=4, **same)
+    assert distance(federated(tmp_path, pattern, task=Offsets("plain")), expected) <= EQUAL
 
 
 @pytest.mark.full
@@ -293,8 +293,8 @@ def test_rounds_aggregate_the_clients_that_report(tmp_path: Path, workers: int, 
     fleet = Fleet(devices, [len(own) for own in owned], 2 * nbytes, buffer or 3, 3, 3 * (buffer > 0))
     rounds = list(islice(fleet.rounds(), ROUNDS))
     assert any(k > begin for k, each in enumerate(rounds) for begin in each.begins) == (buffer > 0)
-    truth = by_the_papers(Regression("plain"), drawn=rounds)
-    assert distance(whole, truth) <= EQUAL
+    expected = by_the_papers(Regression("plain"), drawn=rounds)
+    assert distance(whole, expected) <= EQUAL
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, workers, save_every=3, faults=[raise_error(r, step=5) for r in range(workers)])
     weft.resume(tmp_path / "run", task=Regression("plain"), workers=3 - workers)
@@ -314,8 +314,8 @@ def test_stragglers_are_dropped_or_contribute_partial_updates(tmp_path: Path, pa
     rounds = [draw_round(pattern, 3, number, CLIENTS) for number in range(ROUNDS)]
     assert {len(each.clients) for each in rounds} == {4 if partial else 2}
     assert {len(each.parts) for each in rounds} == {2 if partial else 0}
-    truth = by_the_papers(Regression("plain"), epochs=3, drawn=rounds)
-    assert distance(federated(tmp_path, pattern), truth) <= EQUAL
+    expected = by_the_papers(Regression("plain"), epochs=3, drawn=rounds)
+    assert distance(federated(tmp_path, pattern), expected) <= EQUAL
 
 
 # -- compression
@@ -371,15 +371,15 @@ def test_each_client_keeps_its_own_residual() -> None:
 def test_compression_ratio_excludes_personal_parameters(tmp_path: Path) -> None:
     """With a personal head, a client sends a tenth of the shared parameters, not of all parameters."""
     params = {n: nn.Parameter(torch.randn(100, k)) for n, k in {"trunk": 100, "head": 900}.items()}
-    ways = [torch.randn(100, 100), torch.zeros(100, 900)]
-    ClientCompression(params, parse_codec("topk:0.1"), ["head"], seed=0, feedback=True).transmit(ways, 0, client=3)
-    assert int((ways[0] != 0).sum()) == 1000
+    updates = [torch.randn(100, 100), torch.zeros(100, 900)]
+    ClientCompression(params, parse_codec("topk:0.1"), ["head"], seed=0, feedback=True).transmit(updates, 0, client=3)
+    assert int((updates[0] != 0).sum()) == 1000
 
 
 # -- Byzantine clients
 
 
-class Lying(Regression):
+class Poisoned(Regression):
     """Client 2 has wrong targets, and client 5 has a NaN example."""
 
     def data(self) -> tuple[Any, Any]:
@@ -389,15 +389,15 @@ class Lying(Regression):
         return train, test
 
 
-AMONG_LIARS: dict[str, Any] = {"partition": "contiguous", "batch": 8}
+POISONED_SETTINGS: dict[str, Any] = {"partition": "contiguous", "batch": 8}
 
 
 @pytest.fixture(scope="module")
 def honest_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     """Return the loss after 30 rounds of FedAvg on clean data, and check that poisoned data raises it."""
     folder, pattern = tmp_path_factory.mktemp("honest"), Federated(clients=CLIENTS, rounds=30)
-    federated(folder, pattern, **AMONG_LIARS)
-    federated(folder / "lying", pattern, task=Lying("plain"), **AMONG_LIARS)
+    federated(folder, pattern, **POISONED_SETTINGS)
+    federated(folder / "lying", pattern, task=Poisoned("plain"), **POISONED_SETTINGS)
     honest, moved = (metrics_of(place)["loss"] for place in (folder, folder / "lying"))
     assert moved > 10 * honest
     return honest
@@ -413,16 +413,17 @@ def test_robust_aggregation_tolerates_byzantine_clients(
 ) -> None:
     """After 30 rounds, the loss is close to that of a run with only honest clients."""
     pattern = Federated(clients=CLIENTS, rounds=30, combine=Combine.presets[rule], stack=stack)
-    federated(tmp_path, pattern, workers, Lying("plain"), **AMONG_LIARS)
+    federated(tmp_path, pattern, workers, Poisoned("plain"), **POISONED_SETTINGS)
     assert metrics_of(tmp_path)["loss"] < 1.5 * honest_loss + 0.05
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("workers", [3])
 def test_maximally_trimmed_mean_equals_the_median(tmp_path: Path, workers: int) -> None:
-    ways = (Combine("trimmed", f=3), Combine("median"))
+    updates = (Combine("trimmed", f=3), Combine("median"))
     one, other = (
-        federated(tmp_path / way.rule, Federated(clients=CLIENTS, rounds=ROUNDS, combine=way), workers) for way in ways
+        federated(tmp_path / way.rule, Federated(clients=CLIENTS, rounds=ROUNDS, combine=way), workers)
+        for way in updates
     )
     assert distance(one, other) <= EQUAL
 
@@ -446,7 +447,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
     parts = [len(params) - 2, len(params) - 1] if personal.rule == "head" else []
     own: dict[int, list[Tensor]] = {}
 
-    def go(
+    def train_client(
         begin: list[Tensor], i: int, number: int, epochs: int = 1, pull: float = 0.0, to: Any = None
     ) -> list[Tensor]:
         rate = optimizer.param_groups[0]["lr"]
@@ -465,16 +466,16 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
     optimizer.step()  # a no-op, because there are no gradients yet
     for number in range(ROUNDS):
         drawn = draw_clients(Federated(sample=sample), 3, number, CLIENTS)
-        came_to = {}
+        trained = {}
         for i in sorted(int(i) for i in drawn):
             begin = [own[i][k] if k in parts and i in own else x[k] for k in range(len(x))]
-            came_to[i] = go(begin, i, number)
+            trained[i] = train_client(begin, i, number)
             if parts:
-                own[i] = came_to[i]
+                own[i] = trained[i]
             if personal.rule == "ditto":
-                own[i] = go(own.get(i, x), i, number, pull=personal.pull, to=x)
-        examples = sum(len(owned[i]) for i in came_to)
-        mean = [sum(y[k] * (len(owned[i]) / examples) for i, y in came_to.items()) for k in range(len(x))]
+                own[i] = train_client(own.get(i, x), i, number, pull=personal.pull, to=x)
+        examples = sum(len(owned[i]) for i in trained)
+        mean = [sum(y[k] * (len(owned[i]) / examples) for i, y in trained.items()) for k in range(len(x))]
         x = [x[k] if k in parts else mean[k] for k in range(len(x))]
         if schedule is not None:
             schedule.step()
@@ -482,7 +483,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
     optimizer = task.optimizer(params)  # fine-tuning uses the initial learning rate, not the schedule's final 0
     for i in range(CLIENTS):
         if personal.rule == "tune":
-            own[i] = go(x, i, ROUNDS, epochs=personal.epochs)
+            own[i] = train_client(x, i, ROUNDS, epochs=personal.epochs)
         if i in own:
             for k, p in enumerate(params):
                 p.data = x[k] if personal.rule == "head" and k not in parts else own[i][k].detach()
@@ -531,7 +532,7 @@ class Normed(Regression):
         return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 1))
 
 
-class Drawing(Dataset):
+class NoisyDataset(Dataset):
     """Adds fresh noise on every access."""
 
     def __init__(self, plain: Any) -> None:
@@ -548,7 +549,7 @@ class Drawing(Dataset):
 class Augmented(Regression):
     def data(self) -> tuple[Any, Any]:
         train, test = super().data()
-        return Drawing(train), test
+        return NoisyDataset(train), test
 
 
 class Counting(torch.optim.SGD):
@@ -692,22 +693,22 @@ class Grouped(Regression):
         return torch.optim.SGD([{"params": [first]}, {"params": rest, "momentum": 0.9}], lr=0.05)
 
 
-class Owned(Regression):
+class WithClients(Regression):
     def client_of(self, index: int) -> str:
         return f"site {index % 5}"
 
 
-class Forgotten(Owned):
+class MissingValidationClient(WithClients):
     def held_out_client_of(self, index: int) -> str:
         return f"site {index % 4}"
 
 
 @pytest.mark.full
 def test_task_can_assign_examples_to_clients(tmp_path: Path) -> None:
-    got = federated(tmp_path / "own", Federated(rounds=2), task=Owned("plain"), batch=211)
+    got = federated(tmp_path / "own", Federated(rounds=2), task=WithClients("plain"), batch=211)
     assert distance(got, train_plainly(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
     with pytest.raises(ConfigError, match="sample=6 exceeds the task's 5 clients"):
-        federated(tmp_path / "many", Federated(sample=6, rounds=2), task=Owned("plain"))
+        federated(tmp_path / "many", Federated(sample=6, rounds=2), task=WithClients("plain"))
 
 
 @pytest.mark.full
@@ -738,7 +739,7 @@ def test_default_number_of_clients(
 
 
 @pytest.mark.parametrize(
-    ("options", "settings", "error", "says"),
+    ("options", "settings", "error", "message"),
     [
         ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "too small for 500 clients.*Use -o clients=211"),
         ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both set the training length"),
@@ -752,8 +753,18 @@ def test_default_number_of_clients(
         ),
         ({"clients": 5, "rounds": 2, "stack": "on"}, {"task": Augmented("plain")}, Incompatible, "not a TensorDataset"),
         ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "Lower --workers to 2 or fewer"),
-        ({"rounds": 2, "personal": Personal("tune")}, {"task": Owned("plain")}, TaskError, "def held_out_client_of"),
-        ({"rounds": 2}, {"task": Forgotten("plain")}, TaskError, "assigns no validation example to client 'site 4'"),
+        (
+            {"rounds": 2, "personal": Personal("tune")},
+            {"task": WithClients("plain")},
+            TaskError,
+            "def held_out_client_of",
+        ),
+        (
+            {"rounds": 2},
+            {"task": MissingValidationClient("plain")},
+            TaskError,
+            "assigns no validation example to client 'site 4'",
+        ),
         (
             {"clients": 9, "sample": 4, "rounds": 2, "combine": Combine("krum", f=1)},
             {},
@@ -765,23 +776,23 @@ def test_default_number_of_clients(
         ({"clients": 4, "rounds": 2, "stragglers": 0.8}, {}, ConfigError, "could drop all"),
         (
             {"rounds": 2, "buffer": 9, "devices": "silos"},
-            {"task": Owned("plain")},
+            {"task": WithClients("plain")},
             ConfigError,
             "exceeds the task's 5",
         ),
     ],
 )
 def test_incompatible_settings_are_rejected(
-    tmp_path: Path, options: dict[str, Any], settings: dict[str, Any], error: type, says: str
+    tmp_path: Path, options: dict[str, Any], settings: dict[str, Any], error: type, message: str
 ) -> None:
     task, workers = settings.pop("task", Regression("plain")), settings.pop("workers", 1)
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         train(tmp_path, task, workers, pattern=Federated(**options), batch=BATCH, **{"steps": None} | settings)
     assert not (tmp_path / "run").exists()
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"clients": 5, "sample": 6}, "sample=6 exceeds clients=5"),
         ({"clients": -1}, "clients=-1"),
@@ -805,12 +816,12 @@ def test_incompatible_settings_are_rejected(
         ({"stragglers": 0.5, "devices": "phones"}, "determine which clients are slow"),
     ],
 )
-def test_invalid_options_are_rejected(options: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_options_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Federated(**options)
 
 
-class Rare(Regression):
+class WeightedOutlier(Regression):
     """One example has a larger weight, so its batch's loss is not the mean of the per-example losses."""
 
     def data(self) -> Any:
@@ -827,10 +838,10 @@ class Rare(Regression):
 @pytest.mark.full
 def test_stacking_detects_a_loss_that_is_not_a_per_example_mean(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="Use -o stack=off"):
-        federated(tmp_path, Federated(clients=CLIENTS, rounds=2, stack="on"), task=Rare("plain"))
+        federated(tmp_path, Federated(clients=CLIENTS, rounds=2, stack="on"), task=WeightedOutlier("plain"))
 
 
-class Breaks(Regression):
+class NonFiniteClient(Regression):
     """Client 2 has two non-finite examples."""
 
     def data(self) -> Any:
@@ -842,7 +853,7 @@ class Breaks(Regression):
 @pytest.mark.smoke
 def test_non_finite_client_update_is_dropped(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=2, sample=CLIENTS)
-    got = federated(tmp_path, pattern, task=Breaks("plain"), partition="contiguous")
+    got = federated(tmp_path, pattern, task=NonFiniteClient("plain"), partition="contiguous")
     assert all(t.isfinite().all() for t in got.values())
     warned = [e.values["text"] for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "warning"]
     assert len(warned) == 2

@@ -214,9 +214,9 @@ def test_evaluations_and_saves_change_nothing(tmp_path: Path) -> None:
     whole = train(tmp_path / "a", Odd(), 3, Gossip(graph="ring"), batch=17)
     asked = train(tmp_path / "b", Odd(), 3, Gossip(graph="ring"), batch=17, eval_every=3, save_every=5)
     assert distance(asked, whole) == 0
-    told = [e.values["distance"] for e in read_events(RunFolder(tmp_path / "b" / "run").events) if e.kind == "eval"]
-    assert len(told) == 5
-    assert all(0 < each < 0.5 for each in told)
+    reported = [e.values["distance"] for e in read_events(RunFolder(tmp_path / "b" / "run").events) if e.kind == "eval"]
+    assert len(reported) == 5
+    assert all(0 < each < 0.5 for each in reported)
 
 
 # -- reduced communication
@@ -249,7 +249,7 @@ def test_lossless_compression_equals_no_compression(tmp_path: Path, compress: st
 def test_compressed_mixing_reaches_consensus_once_updates_stop(tmp_path: Path, compress: str) -> None:
     """The mean of the models is preserved."""
 
-    class Still(Regression):
+    class StopsLearning(Regression):
         def optimizer(self, params: Any) -> Any:
             return torch.optim.SGD(params, lr=0.05)
 
@@ -259,16 +259,16 @@ def test_compressed_mixing_reaches_consensus_once_updates_stop(tmp_path: Path, c
     run_dir = tmp_path / "run"
     settings: dict[str, Any] = {"workers": 5, "steps": 200, "batch": 25, "eval_every": 5, "seed": 3}
     weft.run(
-        Still(),
+        StopsLearning(),
         Gossip(graph="ring", compress=compress),
         cluster="inprocess",
         dtype="float64",
         run_dir=run_dir,
         **settings,
     )
-    told = [event.values for event in read_events(RunFolder(run_dir).events) if event.kind == "eval"]
-    assert told[-1]["distance"] < 0.05 * told[0]["distance"]
-    assert told[-1]["loss"] == pytest.approx(told[0]["loss"], rel=1e-3)
+    reported = [event.values for event in read_events(RunFolder(run_dir).events) if event.kind == "eval"]
+    assert reported[-1]["distance"] < 0.05 * reported[0]["distance"]
+    assert reported[-1]["loss"] == pytest.approx(reported[0]["loss"], rel=1e-3)
 
 
 # -- resume
@@ -291,11 +291,11 @@ def test_graph_table_in_the_docs_is_correct() -> None:
     rows = [row for row in rows if "," in row[4] and row[1].strip() != "`-o graph=`"]
     for _, name, _, sent, rounds, _ in rows:
         graphs = [make_graph(name.split("`")[1], peers) for peers in (6, 16, 64)]
-        told = [
+        reported = [
             f"**{g.rounds_to_exact_consensus}**" if g.rounds_to_exact_consensus else str(g.rounds_to_agree)
             for g in graphs
         ]
-        assert rounds.strip() == ", ".join(told), name
+        assert rounds.strip() == ", ".join(reported), name
         assert max(int(word) for word in sent.replace("at most", "").split(",")) == max(g.sent[1] for g in graphs), name
     assert len(rows) == 8
 
@@ -303,7 +303,7 @@ def test_graph_table_in_the_docs_is_correct() -> None:
 # -- Byzantine peers
 
 
-LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
+ATTACK_SETTINGS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
 
 
 @pytest.mark.full
@@ -324,11 +324,11 @@ LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
 def test_trimmed_mean_tolerates_two_attackers_among_nine(tmp_path: Path, pattern: Any, attack: str) -> None:
     def loss(name: str, combine: weft.Combine, **more: Any) -> float:
         how = pattern(combine=combine)
-        return weft.run("digits-mlp", how, cluster="inprocess", run_dir=tmp_path / name, **LIARS, **more).loss
+        return weft.run("digits-mlp", how, cluster="inprocess", run_dir=tmp_path / name, **ATTACK_SETTINGS, **more).loss
 
     undisturbed = loss("alone", weft.Combine())
-    with_liars = loss("liars", weft.Combine("trimmed", f=2), attack=attack, attackers=2)
-    assert with_liars <= 2 * undisturbed
+    attacked = loss("liars", weft.Combine("trimmed", f=2), attack=attack, attackers=2)
+    assert attacked <= 2 * undisturbed
     if (pattern, attack) == (Gossip, "sign_flip"):
         assert not loss("believed", weft.Combine(), attack=attack, attackers=2) <= 2 * undisturbed
 

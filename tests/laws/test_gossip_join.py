@@ -38,14 +38,14 @@ class Frozen(Regression):
         return model
 
 
-class Rectified(Regression):
+class WithReLU(Regression):
     def model(self) -> nn.Module:
         model = super().model()
         model[1] = nn.ReLU()
         return model
 
 
-class Damaging(Regression):
+class CorruptsBroadcast(Regression):
     """Flips one bit of every broadcast in the process that trains this task."""
 
     def data(self) -> Any:
@@ -59,23 +59,23 @@ class Damaging(Regression):
         return super().data()
 
 
-Frozen.__name__ = Rectified.__name__ = Damaging.__name__ = "Regression"
+Frozen.__name__ = WithReLU.__name__ = CorruptsBroadcast.__name__ = "Regression"
 
 
 @contextlib.contextmanager
-def run_that_lacks_one(folder: Path, key: str) -> Iterator[tuple[str, str]]:
+def run_awaiting_one_peer(folder: Path, key: str) -> Iterator[tuple[str, str]]:
     """Start a run that waits for one more peer, and yield its address and that of a peer that has joined.
 
     On exit, the last peer joins through that peer, and all must finish with the same model.
     """
-    said: queue.Queue[str] = queue.Queue()
+    output: queue.Queue[str] = queue.Queue()
     opened: Future[str] = Future()
     observer = Watcher(open=lambda event: opened.set_result(event.values["address"]))
     settings: dict[str, Any] = {"workers": 2, "min_workers": 4, "max_workers": 5, "steps": 10, "key": key}
     with ThreadPoolExecutor(2) as pool:
         run = pool.submit(weft.run, Regression(), "gossip", run_dir=folder / "run", observer=observer, **settings)
-        stay = pool.submit(weft.join, opened.result(WAIT_S), task=Regression(), key=key, say=said.put)
-        while "weft join" not in (line := said.get(timeout=WAIT_S)):
+        stay = pool.submit(weft.join, opened.result(WAIT_S), task=Regression(), key=key, say=output.put)
+        while "weft join" not in (line := output.get(timeout=WAIT_S)):
             pass
         address, *options = shlex.split(line.partition("weft join")[2])
         try:
@@ -95,7 +95,7 @@ def test_joining_through_any_peer_requires_matching_key_version_and_task(tmp_pat
     key, other = tmp_path / "our swarm.key", tmp_path / "other.key"
     make_key(key)
     make_key(other)
-    with run_that_lacks_one(tmp_path, str(key)) as addresses:
+    with run_awaiting_one_peer(tmp_path, str(key)) as addresses:
         assert len(set(addresses)) == 2
         for address in addresses:
             with pytest.raises(CommError, match=r"the run requires a key file \(--key\)"):
@@ -113,13 +113,13 @@ def test_joining_through_any_peer_requires_matching_key_version_and_task(tmp_pat
 @pytest.mark.multiprocess
 def test_peer_with_corrupt_state_or_different_model_or_data_is_rejected(tmp_path: Path) -> None:
     refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
-        (Damaging, DamagedCheckpoint, "is damaged: its checksum is"),
+        (CorruptsBroadcast, DamagedCheckpoint, "is damaged: its checksum is"),
         (OtherModel, Incompatible, "with a different model: 0.weight is float32"),
         (Frozen, Incompatible, "0.weight is absent or frozen here"),
-        (Rectified, Incompatible, "module '1' is ReLU here, but Tanh in the run"),
+        (WithReLU, Incompatible, "module '1' is ReLU here, but Tanh in the run"),
         (OtherData, DataError, "returns different examples"),
     ]
-    with run_that_lacks_one(tmp_path, "") as (_, address):
+    with run_awaiting_one_peer(tmp_path, "") as (_, address):
         for task, kind, cause in refused:
             with pytest.raises(kind, match=cause):
                 weft.join(address, task=task())
@@ -143,27 +143,27 @@ def test_key_path_is_relative_to_the_joining_directory(tmp_path: Path) -> None:
         assert run.result(WAIT_S).steps == 4
 
 
-def printed_by_signpost(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:
-    said: list[str] = []
+def redirector_output(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:
+    output: list[str] = []
     job = Job(config=Config(task=TaskRef("mine"), pattern=pattern, insecure=insecure), run_dir="")
     place = Admission(2, "worker", job, LinkSpec("tcp", 1, 1.0, open_from=2 if pattern == "gossip" else None), "run")
     with (
         socket.create_server(("127.0.0.1", 0)) as run,
         socket.create_connection(run.getsockname(), 5) as to_run,
-        contextlib.closing(join_client.JoinRedirector(join_at, "", said.append)) as signpost,
+        contextlib.closing(join_client.JoinRedirector(join_at, "", output.append)) as redirector,
     ):
-        signpost.open(Pipe(to_run), place)
-    return "".join(said)
+        redirector.open(Pipe(to_run), place)
+    return "".join(output)
 
 
 def test_listen_address_of_a_joined_peer() -> None:
-    assert "weft join 127.0.0.1:" in printed_by_signpost("")
-    assert "weft join 127.0.0.2:" in printed_by_signpost("127.0.0.2")
-    assert f"weft join {platform.node()}:" in printed_by_signpost("0.0.0.0", insecure=True)
-    assert not printed_by_signpost("", "ps")
+    assert "weft join 127.0.0.1:" in redirector_output("")
+    assert "weft join 127.0.0.2:" in redirector_output("127.0.0.2")
+    assert f"weft join {platform.node()}:" in redirector_output("0.0.0.0", insecure=True)
+    assert not redirector_output("", "ps")
     with pytest.raises(ConfigError, match="Refusing to listen on '0.0.0.0'"):
-        printed_by_signpost("0.0.0.0")
+        redirector_output("0.0.0.0")
     with pytest.raises(Incompatible, match="This run uses the pattern 'ps'"):
-        printed_by_signpost("127.0.0.1", "ps")
+        redirector_output("127.0.0.1", "ps")
     with pytest.raises(ConfigError, match="is not a valid address"):
-        printed_by_signpost("127.0.0.1:x")
+        redirector_output("127.0.0.1:x")

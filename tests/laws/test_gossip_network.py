@@ -85,8 +85,8 @@ def test_pairwise_averaging_equals_the_paper_in_any_order(
     np.testing.assert_allclose(mean, np.mean(list(models.values()), axis=0), atol=1e-12)
     assert min(counts["means"], counts["compared"]) >= 5
     assert not delayed
-    told = [n for event in events_of(tmp_path / "run", "mixed") for _, n, _ in event.values["taken"]]
-    assert sum(told) == 2 * counts["means"]
+    reported = [n for event in events_of(tmp_path / "run", "mixed") for _, n, _ in event.values["taken"]]
+    assert sum(reported) == 2 * counts["means"]
 
 
 @pytest.mark.multiprocess
@@ -140,7 +140,7 @@ def test_a_graph_that_is_impossible_for_the_survivors_is_replaced(graph: str) ->
 # -- simulated links
 
 
-def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
+def with_dropped_messages(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
     """Return the effective mixing matrices, in which the sender keeps the weight of a dropped message."""
     matrices = []
     for number in range(rounds):
@@ -155,17 +155,17 @@ def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
     ("rule", "graph"), rest_full([("atc", "base"), ("push-sum", "exponential"), ("tracking", "ring")], keep=2)
 )
 def test_mixing_with_dropped_messages_equals_the_reference(tmp_path: Path, rule: Any, graph: str) -> None:
-    lossy = after_losses(make_graph(graph, 5, 3), SimulatedNetwork(3, 0.3, 0.0, rule == "push-sum"), STEPS)
+    lossy = with_dropped_messages(make_graph(graph, 5, 3), SimulatedNetwork(3, 0.3, 0.0, rule == "push-sum"), STEPS)
     weights = np.linalg.multi_dot(lossy.rounds[::-1]) @ np.ones(5)
-    truth = mean_of(train_peers(Regression("plain"), lossy, rule), list(weights / 5))
+    expected = mean_of(train_peers(Regression("plain"), lossy, rule), list(weights / 5))
     got = train(tmp_path, Regression("plain"), 5, Gossip(graph=graph, rule=rule, drop=0.3, delay=1.0))
-    assert distance(got, truth) <= EQUAL
+    assert distance(got, expected) <= EQUAL
     assert lossy.is_doubly_stochastic == (rule != "push-sum")
-    told = np.diag(np.diag(sum(lossy.rounds)))
+    reported = np.diag(np.diag(sum(lossy.rounds)))
     for event in events_of(tmp_path / "run", "mixed"):
         for giver, _, weight in event.values["taken"]:
-            told[event.member, giver] += weight
-    np.testing.assert_allclose(told, sum(lossy.rounds))
+            reported[event.member, giver] += weight
+    np.testing.assert_allclose(reported, sum(lossy.rounds))
 
 
 @pytest.mark.parametrize("drop", [0.0, 0.3, 0.9])

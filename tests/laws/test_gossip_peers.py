@@ -54,7 +54,7 @@ class Paced(DigitsMLP):
         return super().loss(model, batch)
 
 
-class Paces(Watcher):
+class PaceController(Watcher):
     def __init__(self, task: Paced, **on: Callable[[Event], object]) -> None:
         super().__init__(**on)
         self.task = task
@@ -92,8 +92,8 @@ def test_unsent_update_of_a_killed_peer_is_dropped_by_all(tmp_path: Path) -> Non
             drawn = [sampler.next().indices for sampler in samplers]
             yield np.concatenate([own for rank, own in enumerate(drawn) if step != killed_at or rank != victim])
 
-    truth = train_plainly(Regression("plain"), steps=steps, batch=24, run_seed=3, joined=joined)
-    assert distance(final_parameters(run_dir), truth) <= EQUAL
+    expected = train_plainly(Regression("plain"), steps=steps, batch=24, run_seed=3, joined=joined)
+    assert distance(final_parameters(run_dir), expected) <= EQUAL
     assert groups(run_dir) == [[rank for rank in range(4) if rank != victim]]
 
 
@@ -102,11 +102,11 @@ def test_no_peer_keeps_training_after_a_task_error(tmp_path: Path, monkeypatch: 
     """No later step is trained or saved, even if the launcher is slow to stop the run."""
     on_exit = Attempt.on_exit
 
-    def hear_late(attempt: Attempt, exited: Exited) -> None:
+    def delayed_on_exit(attempt: Attempt, exited: Exited) -> None:
         time.sleep(1.0)
         on_exit(attempt, exited)
 
-    monkeypatch.setattr(Attempt, "on_exit", hear_late)
+    monkeypatch.setattr(Attempt, "on_exit", delayed_on_exit)
     given = {**SETTINGS, "cluster": "inprocess", "workers": 2, "steps": 50, "save_every": 1}
     with pytest.raises(MemberFailed, match="[Ww]orker 1"):
         weft.run(Regression("plain"), Gossip(), run_dir=tmp_path, faults=[raise_error(1, step=6)], **given)
@@ -132,8 +132,8 @@ def test_killed_peers_rejoin(tmp_path: Path, graph: str, rule: Any) -> None:
             faults=[kill(0, step=40), kill(2, step=42), raise_error(3, step=500)],
             run_dir=tmp_path / "run",
         )
-    told = events_of(tmp_path / "run", "restarted", "failed", "back")
-    assert {(event.kind, event.member) for event in told} == {("back", 0), ("back", 2), ("failed", 3)}
+    reported = events_of(tmp_path / "run", "restarted", "failed", "back")
+    assert {(event.kind, event.member) for event in reported} == {("back", 0), ("back", 2), ("failed", 3)}
     # A peer may return before the others have regrouped without it. It joins as a new peer in either case.
     assert {peer for event in events_of(tmp_path / "run", "view") for peer in event.values["new"]} == {0, 2}
     assert [0, 1, 2, 3] in groups(tmp_path / "run")  # a smaller group may form briefly after the error
@@ -158,13 +158,19 @@ def test_the_last_peer_finishes_alone(tmp_path: Path, pattern: Gossip) -> None:
 def test_lone_survivor_readmits_a_restarted_peer(tmp_path: Path) -> None:
     task = Paced(tmp_path, 2)
     weft.run(
-        task, Gossip(), workers=2, steps=100, faults=[kill(1, step=2)], observer=Paces(task), run_dir=tmp_path / "run"
+        task,
+        Gossip(),
+        workers=2,
+        steps=100,
+        faults=[kill(1, step=2)],
+        observer=PaceController(task),
+        run_dir=tmp_path / "run",
     )
     assert groups(tmp_path / "run")[-1] == [0, 1]
 
 
 @pytest.mark.multiprocess
-def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp_path: Path, helpers: Any) -> None:
+def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp_path: Path, thread_pool: Any) -> None:
     """It cannot write checkpoints, so one of the others has to lead again."""
     run_dir, task, pids = tmp_path / "run", Paced(tmp_path, 3), []
 
@@ -180,7 +186,7 @@ def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp
             if event.kind == "restarted" or len({back.member for back in events_of(run_dir, "back")}) == 2:
                 task.gate.touch()
 
-    joiners = Joiners(helpers, lambda: task)
+    joiners = Joiners(thread_pool, lambda: task)
     weft.run(task, Gossip(), workers=2, max_workers=3, steps=300, run_dir=run_dir, observer=Kills(open=joiners))
     assert joiners.ends()[0].ended
     assert not events_of(run_dir, "restarted")
@@ -211,9 +217,9 @@ def test_a_waiting_peer_ends_with_the_first_host(tmp_path: Path, number: int) ->
 
 
 @pytest.mark.multiprocess
-def test_joining_may_leave_fewer_examples_than_microbatches(tmp_path: Path, helpers: Any) -> None:
+def test_joining_may_leave_fewer_examples_than_microbatches(tmp_path: Path, thread_pool: Any) -> None:
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 3, "steps": 4, "batch": 8}
-    joiners = Joiners(helpers, Regression)
+    joiners = Joiners(thread_pool, Regression)
     weft.run(Regression(), Gossip(accumulate=4), run_dir=tmp_path, observer=Watcher(open=joiners), **settings)
     assert joiners.ends()[0].ended
 
@@ -222,7 +228,7 @@ def test_joining_may_leave_fewer_examples_than_microbatches(tmp_path: Path, help
 def test_frozen_peer_is_excluded_and_rejoins(tmp_path: Path) -> None:
     pids: dict[int, int] = {}
 
-    class Thaws(Paces):
+    class Thaws(PaceController):
         def on_event(self, event: Event) -> None:
             super().on_event(event)
             if event.kind == "started":
@@ -253,11 +259,11 @@ def test_partitioned_groups_keep_training_and_merge_again(tmp_path: Path) -> Non
         def plug(state: str) -> None:
             three[2].run(["ip", "link", "set", "eth0", state], check=True)
 
-        def in_halves(event: Event) -> None:
+        def on_partition(event: Event) -> None:
             assert event.values["members"] == [0, 1, 3, 4]
             threading.Timer(2.0, plug, ["up"]).start()
 
-        observer = Paces(task, ticks=lambda event: plug("down"), view=in_halves)
+        observer = PaceController(task, ticks=lambda event: plug("down"), view=on_partition)
         settings: dict[str, Any] = {"workers": 6, "steps": 400, "deadline_s": 2.0, "run_dir": run_dir}
         result = weft.run(task, Gossip(), cluster=OnHosts(), observer=observer, **settings)
     assert groups(run_dir)[-1] == [0, 1, 2, 3, 4, 5]
@@ -266,24 +272,24 @@ def test_partitioned_groups_keep_training_and_merge_again(tmp_path: Path) -> Non
 
 
 @pytest.mark.multiprocess
-def test_joined_peers_stay_until_the_end(tmp_path: Path, helpers: Any) -> None:
+def test_joined_peers_stay_until_the_end(tmp_path: Path, thread_pool: Any) -> None:
     """The run waits for a third peer. The two joining peers also connect to each other."""
     run_dir, task = tmp_path / "run", Paced(tmp_path, 4)
-    joiners = Joiners(helpers, lambda: task, 2)
+    joiners = Joiners(thread_pool, lambda: task, 2)
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 4, "steps": 300, "seed": 1}
-    result = weft.run(task, Gossip(), run_dir=run_dir, observer=Paces(task, open=joiners), **settings)
+    result = weft.run(task, Gossip(), run_dir=run_dir, observer=PaceController(task, open=joiners), **settings)
     assert all(stay.ended for stay in joiners.ends())
     assert groups(run_dir)[-1] == [0, 1, 2, 3]
     assert result.metrics["accuracy"] > 0.9
 
 
 @pytest.mark.multiprocess
-def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, helpers: Any) -> None:
+def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, thread_pool: Any) -> None:
     def end(event: Event) -> None:
         raise ZeroDivisionError
 
     endless: dict[str, Any] = {"workers": 2, "max_workers": 3, "steps": 10**8, "save_every": 0, "deadline_s": 20}
-    watcher = Watcher(open=Joiners(helpers, lambda: None, 1), view=end, left=end)
+    watcher = Watcher(open=Joiners(thread_pool, lambda: None, 1), view=end, left=end)
     with pytest.raises(ZeroDivisionError):
         weft.run("digits-mlp", Gossip(every=10**7), run_dir=tmp_path / "run", observer=watcher, **endless)
     assert groups(tmp_path / "run") == [[0, 1, 2]]

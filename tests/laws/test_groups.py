@@ -109,8 +109,8 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
 )
 def test_groups_equal_those_of_one_process(tmp_path: Path, pattern: str) -> None:
     task = Grouped(list(PATTERNS).index(pattern))
-    truth = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
-    assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), truth) <= EQUAL
+    expected = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
+    assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), expected) <= EQUAL
 
 
 def test_several_servers_reject_a_saved_parameter_reference(tmp_path: Path) -> None:
@@ -129,12 +129,12 @@ def test_several_servers_reject_a_saved_parameter_reference(tmp_path: Path) -> N
 
 @pytest.mark.multiprocess
 def test_optimizer_with_named_parameters_resumes_under_another_pattern(tmp_path: Path) -> None:
-    truth = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
+    expected = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
     pattern, workers = PATTERNS["pipeline"]
     with pytest.raises(weft.MemberFailed):
         train(tmp_path / "run", Named(), pattern, workers, save_every=2, faults=[kill(rank=1, step=3)])
     weft.resume(tmp_path / "run", task=Named(), pattern=Sharded())
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 class Marked(Regression):
@@ -149,8 +149,8 @@ class Marked(Regression):
 
 @pytest.mark.unit
 def test_parameter_attributes_reach_the_optimizers_of_several_servers(tmp_path: Path) -> None:
-    truth = train_plainly(Marked(), steps=4, batch=BATCH, run_seed=3)
-    assert distance(train(tmp_path, Marked(), *PATTERNS["two servers"]), truth) <= EQUAL
+    expected = train_plainly(Marked(), steps=4, batch=BATCH, run_seed=3)
+    assert distance(train(tmp_path, Marked(), *PATTERNS["two servers"]), expected) <= EQUAL
 
 
 class KeptList(Grouped):

@@ -39,17 +39,17 @@ STEPS = 60
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3, "steps": STEPS}
 
 
-def worked(run_dir: Path, member: int) -> int:
+def messages_sent(run_dir: Path, member: int) -> int:
     """Return the number of messages that a worker reported, which is 0 if it computed nothing."""
     return sum(e.values["messages"] for e in events_of(run_dir, "ticks") if e.member == member)
 
 
 @pytest.mark.ci
 @pytest.mark.multiprocess
-def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, helpers: Any) -> None:
+def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, thread_pool: Any) -> None:
     """The run starts with one worker and waits for a second."""
-    truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
-    joiners = Joiners(helpers, Odd, 2)
+    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    joiners = Joiners(thread_pool, Odd, 2)
     result = weft.run(
         Odd(),
         ParameterServer(servers=2),
@@ -60,31 +60,31 @@ def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, h
         **SETTINGS,
     )
     assert result.steps == STEPS
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert {stay.member for stay in joiners.ends()} <= {3, 4}
     assert all(stay.ended for stay in joiners.ends())
     assert {e.values["member"] for e in events_of(tmp_path / "run", "joined")} == {3, 4}
-    assert worked(tmp_path / "run", 3) + worked(tmp_path / "run", 4)
+    assert messages_sent(tmp_path / "run", 3) + messages_sent(tmp_path / "run", 4)
     assert not events_of(tmp_path / "run", "left", "failed")  # they exit when the run ends
 
 
 @pytest.mark.multiprocess
-def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, helpers: Any) -> None:
-    truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
-    joiners = Joiners(helpers, Odd, 2)
+def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, thread_pool: Any) -> None:
+    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    joiners = Joiners(thread_pool, Odd, 2)
 
-    shot: list[int] = []
+    killed: list[int] = []
 
-    def shoot(event: Event) -> None:
+    def kill_first_joiner(event: Event) -> None:
         """Kill the first joined worker that starts. The other may still be importing torch."""
-        if event.kind == "started" and event.member >= 3 and not shot:
-            shot.append(event.member)
+        if event.kind == "started" and event.member >= 3 and not killed:
+            killed.append(event.member)
             os.kill(event.values["pid"], signal.SIGKILL)
 
-    class Shooter(Watcher):
+    class Killer(Watcher):
         def on_event(self, event: Event) -> None:
             super().on_event(event)
-            shoot(event)
+            kill_first_joiner(event)
 
     weft.run(
         Odd(),
@@ -92,12 +92,12 @@ def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, hel
         min_workers=2,
         max_workers=3,
         run_dir=tmp_path / "run",
-        observer=Shooter(open=joiners),
+        observer=Killer(open=joiners),
         **SETTINGS,
     )
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     (left,) = events_of(tmp_path / "run", "left")
-    assert (left.values["member"], left.values["cause"]) == (shot[0], "killed by SIGKILL (often: out of memory)")
+    assert (left.values["member"], left.values["cause"]) == (killed[0], "killed by SIGKILL (often: out of memory)")
     found = [stay.exception(60) for stay in joiners.stays]
     (error,) = [e for e in found if e is not None]
     assert isinstance(error, MemberFailed)
@@ -105,10 +105,10 @@ def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, hel
 
 
 @pytest.mark.multiprocess
-def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: Path, helpers: Any) -> None:
+def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: Path, thread_pool: Any) -> None:
     """The leading server is killed too, so the joined worker must switch to the next leader."""
-    truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
-    joiners = Joiners(helpers, Odd, 1)
+    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    joiners = Joiners(thread_pool, Odd, 1)
     weft.run(
         Odd(),
         ParameterServer(servers=4, replicas=2),
@@ -118,16 +118,16 @@ def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: P
         observer=Watcher(open=joiners),
         **SETTINGS,
     )
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert {e.values["member"] for e in events_of(tmp_path / "run", "left")} == {0, 1}
     assert [gone for e in events_of(tmp_path / "run", "view") if (gone := e.values["gone"])] == [[1]]
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
 @pytest.mark.multiprocess
-def test_worker_rejoins_a_restarted_run(tmp_path: Path, helpers: Any) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    joiners = Joiners(helpers, Regression)
+def test_worker_rejoins_a_restarted_run(tmp_path: Path, thread_pool: Any) -> None:
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    joiners = Joiners(thread_pool, Regression)
     weft.run(
         Regression(),
         ParameterServer(),
@@ -140,15 +140,15 @@ def test_worker_rejoins_a_restarted_run(tmp_path: Path, helpers: Any) -> None:
         observer=Watcher(open=joiners),
         **SETTINGS,
     )
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert [e.values["member"] for e in events_of(tmp_path / "run", "joined")] == [2, 3]
     assert [e.values["from_step"] for e in events_of(tmp_path / "run", "restarted")] == [20]
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
 @pytest.mark.multiprocess
-def test_worker_joins_a_resumed_run(tmp_path: Path, helpers: Any) -> None:
-    truth = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
+def test_worker_joins_a_resumed_run(tmp_path: Path, thread_pool: Any) -> None:
+    expected = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
     with pytest.raises(MemberFailed):
         weft.run(
             Regression("adamw"),
@@ -159,11 +159,11 @@ def test_worker_joins_a_resumed_run(tmp_path: Path, helpers: Any) -> None:
             restarts=0,
             **SETTINGS,
         )
-    joiners = Joiners(helpers, lambda: Regression("adamw"))
+    joiners = Joiners(thread_pool, lambda: Regression("adamw"))
     again: dict[str, Any] = {"min_workers": 2, "max_workers": 2, "observer": Watcher(open=joiners)}
     weft.resume(tmp_path / "run", task=Regression("adamw"), **again)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-    assert worked(tmp_path / "run", 2)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
+    assert messages_sent(tmp_path / "run", 2)
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
@@ -179,36 +179,36 @@ class Slow(Regression):
 
 
 @pytest.mark.multiprocess
-def test_join_command_leaves_on_sigint(tmp_path: Path, helpers: Any) -> None:
+def test_join_command_leaves_on_sigint(tmp_path: Path, thread_pool: Any) -> None:
     """The command loads the task by name in its own process. The run continues without it."""
     (tmp_path / "slow.py").write_text(SLOW)
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     task = str(tmp_path / "slow.py:Slow")
     process: list[subprocess.Popen[str]] = []
 
-    def come(opened: Event) -> None:
+    def connect(opened: Event) -> None:
         command = [sys.executable, "-m", "weft", "join", opened.values["address"], "--json"]
         pipes: Any = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         process.append(subprocess.Popen(command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}, **pipes))
 
-    class Asker(Watcher):
+    class Interrupter(Watcher):
         def on_event(self, event: Event) -> None:
             super().on_event(event)
             if event.kind == "ticks" and event.member == 2 and event.values["messages"] and not asked:
                 asked.append(process[0].send_signal(signal.SIGINT))
 
     asked: list[None] = []
-    after = Joiners(helpers, lambda: None)
+    after = Joiners(thread_pool, lambda: None)
     opened: list[Event] = []
-    watch = Asker(open=lambda event: (opened.append(event), come(event)), left=lambda _: after(opened[0]))
+    watch = Interrupter(open=lambda event: (opened.append(event), connect(event)), left=lambda _: after(opened[0]))
     settings = SETTINGS | {"observer": watch, "min_workers": 2, "max_workers": 2}
     weft.run(task, ParameterServer(), run_dir=tmp_path / "run", **settings)
-    said = process[0].communicate(timeout=60)
-    assert process[0].returncode == 0, said
-    assert json.loads(said[0].splitlines()[-1]) == {"member": 2, "run": "run", "ended": False}
+    output = process[0].communicate(timeout=60)
+    assert process[0].returncode == 0, output
+    assert json.loads(output[0].splitlines()[-1]) == {"member": 2, "run": "run", "ended": False}
     assert [e.values["cause"] for e in events_of(tmp_path / "run", "left")] == ["it was asked to leave"]
     assert [stay.ended for stay in after.ends()] == [True]
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -220,21 +220,21 @@ def test_join_command_leaves_on_sigint(tmp_path: Path, helpers: Any) -> None:
     ],
 )
 def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
-    tmp_path: Path, helpers: Any, other: type[weft.Task], kind: type[WeftError], cause: str
+    tmp_path: Path, thread_pool: Any, other: type[weft.Task], kind: type[WeftError], cause: str
 ) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    wrong, right = Joiners(helpers, other), Joiners(helpers, Regression)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    wrong, right = Joiners(thread_pool, other), Joiners(thread_pool, Regression)
 
-    def come(opened: Event) -> None:
+    def connect(opened: Event) -> None:
         wrong(opened)
         wrong.stays[0].add_done_callback(lambda _: right(opened))
 
-    settings = SETTINGS | {"observer": Watcher(open=come), "min_workers": 2, "max_workers": 2}
+    settings = SETTINGS | {"observer": Watcher(open=connect), "min_workers": 2, "max_workers": 2}
     weft.run(Regression(), ParameterServer(), run_dir=tmp_path / "run", **settings)
     error = wrong.stays[0].exception(1)
     assert isinstance(error, kind)
     assert cause in str(error)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> None:
@@ -273,9 +273,9 @@ def test_join_server_reports_the_reason_for_a_rejection() -> None:
     try:
         own = Hello(weft.__version__, "here")
         answers = [msgspec.to_builtins(Hello("0.0.0", "here")), msgspec.to_builtins(own)]
-        told = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
-        assert "Use the same version" in told[0].why
-        assert told[1].waits  # no attempt is running
+        refusals = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
+        assert "Use the same version" in refusals[0].why
+        assert refusals[1].waits  # no attempt is running
         with pytest.raises(Closed):
             ask(server, {"who": "me"})
     finally:
@@ -289,7 +289,7 @@ def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
     server.open(Offer(job, {}, 2, "worker", "run", lambda: len(present), meet=False))
     with contextlib.closing(server), contextlib.ExitStack() as at_end:
 
-        def come() -> Pipe:
+        def connect() -> Pipe:
             pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
             pipe.send(msgspec.to_builtins(Hello(weft.__version__, "here")))
             return pipe
@@ -301,11 +301,11 @@ def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
                     break
             return [kind for pipe in pipes for kind in pipe.read()[0]]
 
-        first, second = come(), come()
+        first, second = connect(), connect()
         assert answers(first, second) == ["place", "refused"]
         present.append(2)
         first.close()
-        assert answers(come()) == ["place"]
+        assert answers(connect()) == ["place"]
 
 
 @pytest.fixture

@@ -32,7 +32,9 @@ STEPS = 14  # not a multiple of the periods below, so the last period is partial
 DILOCO = (0.7, 0.9, True)
 
 
-def apart(tmp_path: Path, task: weft.Task, workers: int, pattern: LocalSGD, **settings: Any) -> dict[str, Tensor]:
+def run_local_sgd(
+    tmp_path: Path, task: weft.Task, workers: int, pattern: LocalSGD, **settings: Any
+) -> dict[str, Tensor]:
     return train(tmp_path, task, workers, pattern=pattern, steps=STEPS, **settings)
 
 
@@ -41,9 +43,9 @@ def apart(tmp_path: Path, task: weft.Task, workers: int, pattern: LocalSGD, **se
 
 @pytest.mark.full
 def test_post_local_sgd_can_start_at_the_last_step(tmp_path: Path) -> None:
-    truth = train_apart(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
-    got = apart(tmp_path, Odd(), 3, LocalSGD(every=1, start=STEPS - 1), batch=17)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
+    got = run_local_sgd(tmp_path, Odd(), 3, LocalSGD(every=1, start=STEPS - 1), batch=17)
+    assert distance(got, expected) <= EQUAL
 
 
 # -- the algorithm
@@ -62,9 +64,9 @@ def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tu
         "odd": (lambda: Odd(), 17),
         "ragged": (lambda: Ragged(), 10),
     }[name]
-    truth = train_apart(make(), workers=workers, every=4, steps=STEPS, batch=batch, outer=outer, run_seed=3)
-    got = apart(tmp_path, make(), workers, LocalSGD(every=4, outer=Outer(*outer)), batch=batch)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(make(), workers=workers, every=4, steps=STEPS, batch=batch, outer=outer, run_seed=3)
+    got = run_local_sgd(tmp_path, make(), workers, LocalSGD(every=4, outer=Outer(*outer)), batch=batch)
+    assert distance(got, expected) <= EQUAL
 
 
 @pytest.mark.smoke
@@ -72,17 +74,17 @@ def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tu
     ("workers", "island", "make"), rest_full([(4, 2, Ragged), (4, 2, lambda: Regression("adamw")), (3, 3, Odd)])
 )
 def test_each_island_trains_as_one_worker(tmp_path: Path, workers: int, island: int, make: Any) -> None:
-    truth = train_apart(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
-    got = apart(tmp_path, make(), workers, LocalSGD(every=3, island=island), batch=16)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
+    got = run_local_sgd(tmp_path, make(), workers, LocalSGD(every=3, island=island), batch=16)
+    assert distance(got, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["shm", "gloo"])
 def test_islands_over_every_transport(tmp_path: Path, link: str) -> None:
-    truth = train_apart(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
-    got = apart(tmp_path, Odd(), 4, LocalSGD(every=3, island=2), batch=16, cluster="local", link=link)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
+    got = run_local_sgd(tmp_path, Odd(), 4, LocalSGD(every=3, island=2), batch=16, cluster="local", link=link)
+    assert distance(got, expected) <= EQUAL
 
 
 @pytest.mark.smoke
@@ -96,9 +98,9 @@ def test_unequal_shards_are_weighted_by_their_examples(tmp_path: Path, monkeypat
         while True:
             yield sampler.next().indices
 
-    truth = train_apart(make(), workers=3, every=4, steps=STEPS, batch=batch, shares=shares, run_seed=3)
-    got = apart(tmp_path, make(), 3, LocalSGD(every=4), batch=batch, partition="one-two-five")
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(make(), workers=3, every=4, steps=STEPS, batch=batch, shares=shares, run_seed=3)
+    got = run_local_sgd(tmp_path, make(), 3, LocalSGD(every=4), batch=batch, partition="one-two-five")
+    assert distance(got, expected) <= EQUAL
 
 
 # -- the averaging schedule
@@ -109,9 +111,9 @@ def test_unequal_shards_are_weighted_by_their_examples(tmp_path: Path, monkeypat
 def test_period_longer_than_the_run_averages_once_and_is_noted_in_the_plan(tmp_path: Path, every: Any) -> None:
     """This is one-shot averaging, which is also the default in a short run."""
     steps = STEPS if every != "epoch" else 5
-    truth = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
+    expected = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
     got = train(tmp_path, Odd(), 3, pattern=LocalSGD(every=every), steps=steps, batch=17)
-    assert distance(got, truth) <= EQUAL
+    assert distance(got, expected) <= EQUAL
     assert "workers average only at the end" in (tmp_path / "run" / "plan.json").read_text()
 
 
@@ -132,16 +134,16 @@ def test_averaging_happens_exactly_once_per_period(tmp_path: Path, every: int, m
     ticks = [e for e in read_events(Path(result.run_dir) / "events.jsonl") if e.kind == "ticks" and e.member == 0]
     sent = {e.values["last"]: e.values["bytes_sent"] for e in ticks}
     assert list(sent) == list(range(1, STEPS + 1))
-    meetings = {*range(every, STEPS + 1, every), STEPS}
-    assert {step for step, nbytes in sent.items() if nbytes} == meetings
+    sync_steps = {*range(every, STEPS + 1, every), STEPS}
+    assert {step for step, nbytes in sent.items() if nbytes} == sync_steps
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("asked", rest_full(["eval_every", "save_every"]))
 def test_partial_period_is_averaged_before_evaluating_or_saving(tmp_path: Path, asked: str) -> None:
-    truth = train_apart(Regression(), workers=3, every=5, steps=STEPS, batch=24, meet_at=(3, 6, 9, 12), run_seed=3)
-    got = apart(tmp_path, Regression(), 3, LocalSGD(every=5), batch=24, **{asked: 3})
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Regression(), workers=3, every=5, steps=STEPS, batch=24, meet_at=(3, 6, 9, 12), run_seed=3)
+    got = run_local_sgd(tmp_path, Regression(), 3, LocalSGD(every=5), batch=24, **{asked: 3})
+    assert distance(got, expected) <= EQUAL
 
 
 @pytest.mark.full
@@ -156,21 +158,21 @@ def test_automatic_checkpoints_align_with_averaging_rounds(tmp_path: Path) -> No
 @pytest.mark.smoke
 @pytest.mark.parametrize("start", rest_full([5, 1]))
 def test_post_local_sgd_starts_at_the_given_step(tmp_path: Path, start: int) -> None:
-    truth = train_apart(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
-    got = apart(tmp_path, Regression("adamw"), 3, LocalSGD(every=4, start=start), batch=24)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
+    got = run_local_sgd(tmp_path, Regression("adamw"), 3, LocalSGD(every=4, start=start), batch=24)
+    assert distance(got, expected) <= EQUAL
 
 
-class Dropping(Regression):
+class StepDecay(Regression):
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
         return torch.optim.lr_scheduler.MultiStepLR(optimizer, [6])
 
 
 @pytest.mark.full
 def test_post_local_sgd_starts_when_the_learning_rate_drops(tmp_path: Path) -> None:
-    truth = train_apart(Dropping(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
-    got = apart(tmp_path, Dropping(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(StepDecay(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
+    got = run_local_sgd(tmp_path, StepDecay(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
+    assert distance(got, expected) <= EQUAL
 
 
 class Smooth(Regression):
@@ -182,9 +184,9 @@ class Smooth(Regression):
 @pytest.mark.smoke
 def test_lr_drop_of_a_smooth_schedule_is_at_half_its_peak(tmp_path: Path) -> None:
     """The factor is 1 at steps 2 and 3, and 0.5 at step 8."""
-    truth = train_apart(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
-    got = apart(tmp_path, Smooth(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
+    got = run_local_sgd(tmp_path, Smooth(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
+    assert distance(got, expected) <= EQUAL
 
 
 class Constant(Regression):
@@ -194,7 +196,7 @@ class Constant(Regression):
 
 def test_lr_drop_is_rejected_with_a_constant_learning_rate(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not halve the learning rate"):
-        apart(tmp_path, Constant(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
+        run_local_sgd(tmp_path, Constant(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
 
 
 @pytest.mark.full
@@ -212,11 +214,11 @@ def test_lr_drop_is_rejected_with_a_constant_learning_rate(tmp_path: Path) -> No
 def test_plan_predicts_the_number_of_averaging_rounds(
     tmp_path: Path, pattern: LocalSGD, settings: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    met: list[int] = []
+    synced: list[int] = []
     meet = PeriodicAveraging.meet
 
     def counted(self: PeriodicAveraging) -> None:
-        met.append(self.link.rank)
+        synced.append(self.link.rank)
         meet(self)
 
     monkeypatch.setattr(PeriodicAveraging, "meet", counted)
@@ -238,21 +240,21 @@ def test_plan_predicts_the_number_of_averaging_rounds(
         run_dir=tmp_path / "run",
         **settings,
     )
-    assert f"in each of {met.count(0)} averaging rounds" in plans[0].links[-1].what
+    assert f"in each of {synced.count(0)} averaging rounds" in plans[0].links[-1].what
 
 
 @pytest.mark.smoke
 def test_averaging_once_per_epoch(tmp_path: Path) -> None:
     """211 examples in batches of 36: six steps, the last of 31."""
-    truth = train_apart(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
-    got = apart(tmp_path, Regression(), 2, LocalSGD(every="epoch"), batch=36)
-    assert distance(got, truth) <= EQUAL
+    expected = train_apart(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
+    got = run_local_sgd(tmp_path, Regression(), 2, LocalSGD(every="epoch"), batch=36)
+    assert distance(got, expected) <= EQUAL
 
 
 # -- state
 
 
-class Unhurried(Regression):
+class Slow(Regression):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         time.sleep(0.1)
         return super().loss(model, batch)
@@ -270,15 +272,15 @@ class StopAfterTheFirstSave:
 @pytest.mark.multiprocess
 def test_stop_waits_for_the_next_averaging_round_and_resumes_exactly(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 70, "batch": 24, "save_every": 14}
-    calm = weft.run(Regression(), LocalSGD(every=7), run_dir=tmp_path / "calm", **settings)
+    undisturbed = weft.run(Regression(), LocalSGD(every=7), run_dir=tmp_path / "calm", **settings)
     with pytest.raises(weft.Interrupted, match="weft resume"):
-        weft.run(Unhurried(), LocalSGD(every=7), run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
+        weft.run(Slow(), LocalSGD(every=7), run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
     stopped = [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "stopped"]
     assert len(stopped) == 1
     assert stopped[0] < 70
     assert stopped[0] % 7 == 0
     assert weft.resume(tmp_path / "run", task=Regression()).steps == 70
-    a, b = final_parameters(calm.run_dir), final_parameters(tmp_path / "run")
+    a, b = final_parameters(undisturbed.run_dir), final_parameters(tmp_path / "run")
     assert all(torch.equal(a[n], b[n]) for n in a)
 
 
@@ -290,13 +292,13 @@ def test_resize_resumes_from_the_mean_of_the_inner_optimizer_states(tmp_path: Pa
         Regression(),
         {"steps": 8, "batch": 24, "dtype": "float64", "seed": 3, "run_dir": tmp_path / "run"},
     )
-    truth = train_plainly(Regression(), steps=8, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=8, batch=24, run_seed=3)
     with pytest.raises(weft.MemberFailed):
         weft.run(
             task, LocalSGD(every=1), "inprocess", workers=4, save_every=3, faults=[raise_error(1, step=5)], **settings
         )
     weft.resume(tmp_path / "run", workers=world, task=task)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 class Normed(Regression):
@@ -334,10 +336,10 @@ def test_reported_loss_covers_all_workers(tmp_path: Path) -> None:
     """At step 1 all models are equal, so the loss equals all-reduce's. The curve has every step once."""
     for name, pattern in (("together", weft.AllReduce()), ("apart", LocalSGD(every=5))):
         weft.run(Ragged(), pattern, "inprocess", workers=3, steps=11, batch=10, seed=3, run_dir=tmp_path / name)
-    together, apart_ = (losses(tmp_path / name) for name in ("together", "apart"))
-    assert list(apart_) == list(range(1, 12))
-    assert apart_[1] == pytest.approx(together[1], rel=1e-6)
-    assert apart_[5] != pytest.approx(together[5], rel=1e-6)
+    together, local = (losses(tmp_path / name) for name in ("together", "apart"))
+    assert list(local) == list(range(1, 12))
+    assert local[1] == pytest.approx(together[1], rel=1e-6)
+    assert local[5] != pytest.approx(together[5], rel=1e-6)
 
 
 def losses(run_dir: Path) -> dict[int, float]:
@@ -362,7 +364,7 @@ def test_traffic_is_inversely_proportional_to_the_period(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"every": "0"}, "every=0 is invalid. Use an integer of 1 or more"),
         ({"every": "never"}, "every='never' of pattern 'localsgd' is invalid. Use int|epoch"),
@@ -382,7 +384,7 @@ def test_traffic_is_inversely_proportional_to_the_period(tmp_path: Path) -> None
     ],
 )
 def test_invalid_options_are_rejected_before_any_worker_starts(
-    tmp_path: Path, options: dict[str, Any], says: str
+    tmp_path: Path, options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         weft.run(
@@ -395,7 +397,7 @@ def test_invalid_options_are_rejected_before_any_worker_starts(
             batch=24,
             run_dir=tmp_path / "run",
         )
-    assert says in str(caught.value)
+    assert message in str(caught.value)
     assert not (tmp_path / "run").exists()
 
 

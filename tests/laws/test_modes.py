@@ -63,7 +63,7 @@ class WithModes(Regression):
         return NormsInEval(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 1))
 
 
-class Plainly(WithModes):
+class StartsInTrainMode(WithModes):
     """Calls ``model.train()`` first, as a plain training loop does."""
 
     def model(self) -> nn.Module:
@@ -79,7 +79,7 @@ class Plainly(WithModes):
 def test_custom_train_methods_of_modules_are_called(tmp_path: Path, adapted: bool, pattern: Pattern) -> None:
     run = tmp_path / "run"
     weft.run(WithModes(adapted), pattern, run_dir=run, eval_every=2, **SETTINGS)
-    plain = train_plainly(Plainly(adapted), steps=6, batch=24)
+    plain = train_plainly(StartsInTrainMode(adapted), steps=6, batch=24)
     kept = {name: value for name, value in final_parameters(run).items() if name in plain}
     assert distance(kept, {name: plain[name] for name in kept}) < 1e-9
 
@@ -116,7 +116,7 @@ class Ahead(torch.optim.SGD):
         self.swap(False)
 
 
-class EvaluatesElsewhere(Regression):
+class WithAveragedWeights(Regression):
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return Ahead(params)
 
@@ -124,7 +124,7 @@ class EvaluatesElsewhere(Regression):
         return None
 
 
-class KeepsMean(EvaluatesElsewhere):
+class KeepsOptimizers(WithAveragedWeights):
     """Keeps its optimizers, so that the test can read the reference run's averaged parameters."""
 
     def __init__(self) -> None:
@@ -138,8 +138,8 @@ class KeepsMean(EvaluatesElsewhere):
 
 @pytest.mark.unit
 def test_evaluation_uses_the_optimizers_eval_mode(tmp_path: Path) -> None:
-    result = weft.run(EvaluatesElsewhere(), run_dir=tmp_path / "run", eval_every=2, **SETTINGS)
-    task = KeepsMean()
+    result = weft.run(WithAveragedWeights(), run_dir=tmp_path / "run", eval_every=2, **SETTINGS)
+    task = KeepsOptimizers()
     plain = train_plainly(task, steps=6, batch=24)
     assert distance(final_parameters(tmp_path / "run"), plain) < 1e-9
     torch.manual_seed(0)
@@ -153,7 +153,7 @@ def test_evaluation_uses_the_optimizers_eval_mode(tmp_path: Path) -> None:
     assert result.loss == pytest.approx(float(task.loss(model, held_out).detach()), rel=1e-9)
     for pattern in (LocalSGD(), ParameterServer()):
         with pytest.raises(Incompatible, match=r"Ahead has train\(\) and eval\(\)"):
-            weft.run(EvaluatesElsewhere(), pattern, run_dir=tmp_path / pattern.name, **SETTINGS)
+            weft.run(WithAveragedWeights(), pattern, run_dir=tmp_path / pattern.name, **SETTINGS)
 
 
 class Leaky(torch.optim.SGD):
@@ -163,7 +163,7 @@ class Leaky(torch.optim.SGD):
                 p.grad.mul_(0.5)
 
 
-class KeepsGradients(EvaluatesElsewhere):
+class KeepsGradients(WithAveragedWeights):
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return Leaky(params, lr=0.01)
 

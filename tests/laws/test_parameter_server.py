@@ -48,7 +48,7 @@ from weft.testing import delay, freeze, kill, slow
 TABLE = ParamFact("table", (9, 2), "float32", 72, True, True)
 
 
-def lateness(run_dir: Path) -> dict[int, int]:
+def staleness_counts(run_dir: Path) -> dict[int, int]:
     """Return the number of applied gradients for each staleness."""
     found: dict[int, int] = {}
     for event in read_events(RunFolder(run_dir).events):
@@ -57,7 +57,7 @@ def lateness(run_dir: Path) -> dict[int, int]:
     return found
 
 
-class Whole(torch.optim.SGD):
+class LayerwiseSGD(torch.optim.SGD):
     """Not elementwise: the update depends on the sign of each gradient's mean."""
 
     @torch.no_grad()
@@ -66,25 +66,25 @@ class Whole(torch.optim.SGD):
             p.sub_(0.01 * (p.grad + p.grad.mean().sign()))
 
 
-class WithWhole(Regression):
+class WithLayerwiseSGD(Regression):
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return Whole(params, lr=0.01)
+        return LayerwiseSGD(params, lr=0.01)
 
 
 @pytest.mark.full
 def test_non_elementwise_optimizer_gets_unsharded_tensors(tmp_path: Path) -> None:
-    truth = train_plainly(WithWhole(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path, WithWhole(), 2, ParameterServer(servers=3), batch=24), truth) <= EQUAL
+    expected = train_plainly(WithLayerwiseSGD(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path, WithLayerwiseSGD(), 2, ParameterServer(servers=3), batch=24), expected) <= EQUAL
     with pytest.raises(ConfigError, match="servers=5.*not allow to be split.*servers=4"):
-        train(tmp_path / "5", WithWhole(), 2, ParameterServer(servers=5), batch=24)
+        train(tmp_path / "5", WithLayerwiseSGD(), 2, ParameterServer(servers=5), batch=24)
 
 
 @pytest.mark.smoke
 def test_running_buffers_with_accumulation_equal_allreduce(tmp_path: Path) -> None:
-    truth = train_under(tmp_path / "all", AllReduce(accumulate=2))
+    expected = train_under(tmp_path / "all", AllReduce(accumulate=2))
     mine = train_under(tmp_path / "ps", ParameterServer(servers=2, accumulate=2))
-    assert any("running_mean" in name for name in truth)
-    assert distance(mine, truth) <= EQUAL
+    assert any("running_mean" in name for name in expected)
+    assert distance(mine, expected) <= EQUAL
 
 
 class Smoothed(nn.Linear):
@@ -101,7 +101,7 @@ class Smoothed(nn.Linear):
         return made
 
 
-class Careless(Regression):
+class WritesWithAutograd(Regression):
     """Modifies gradients before each step without ``no_grad``, which plain PyTorch allows."""
 
     def model(self) -> nn.Module:
@@ -121,8 +121,8 @@ def shrink(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("workers", [2])
 def test_in_place_writes_with_autograd_enabled_equal_plain_pytorch(tmp_path: Path, workers: int) -> None:
-    truth = train_plainly(Careless(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path, Careless(), workers, ParameterServer(), batch=24), truth) <= EQUAL
+    expected = train_plainly(WritesWithAutograd(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path, WritesWithAutograd(), workers, ParameterServer(), batch=24), expected) <= EQUAL
 
 
 class Strided(Digits):
@@ -136,13 +136,13 @@ class Strided(Digits):
 
 @pytest.mark.full
 def test_channels_last_and_empty_parameters(tmp_path: Path) -> None:
-    truth = train_plainly(Strided(width=4), steps=4, batch=30, run_seed=3)
+    expected = train_plainly(Strided(width=4), steps=4, batch=30, run_seed=3)
     found = train(tmp_path, Strided(width=4), 2, ParameterServer(servers=3), batch=30, steps=4)
-    assert distance(found, truth) <= EQUAL
-    weft.resume(lengthened(tmp_path / "run"), task=Strided(width=4), pattern=AllReduce())
+    assert distance(found, expected) <= EQUAL
+    weft.resume(extend_run(tmp_path / "run"), task=Strided(width=4), pattern=AllReduce())
 
 
-def lengthened(run_dir: Path) -> Path:
+def extend_run(run_dir: Path) -> Path:
     """Extend a finished run, so that it looks interrupted."""
     (run_dir / "result.json").unlink()
     config = run_dir / "config.json"
@@ -157,11 +157,11 @@ def lengthened(run_dir: Path) -> Path:
 @pytest.mark.parametrize(("staleness", "servers"), rest_full([(1, 2), (4, 1)]))
 def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path, staleness: int, servers: int) -> None:
     """Updates must also be applied in batch order. Momentum would reveal any other order."""
-    truth = train_plainly(Constant(), steps=20, batch=24, run_seed=3)
+    expected = train_plainly(Constant(), steps=20, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers, staleness=staleness, correction="none")
     found = train(tmp_path, Constant(), 3, pattern, batch=24, steps=20, faults=[slow(rank=1, factor=4)])
-    assert distance(found, truth) <= EQUAL
-    late = lateness(tmp_path / "run")
+    assert distance(found, expected) <= EQUAL
+    late = staleness_counts(tmp_path / "run")
     assert sum(late.values()) == 20 * 3
     assert max(late) <= staleness
 
@@ -169,13 +169,13 @@ def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path
 @pytest.mark.smoke
 @pytest.mark.parametrize("staleness", rest_full([2, "none"]))
 def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> None:
-    truth = train_plainly(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
+    expected = train_plainly(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
     pattern = ParameterServer(servers=2, staleness=staleness, start=12, clip_norm=0.5)
     settings: dict[str, Any] = {"batch": 24, "faults": [slow(rank=1, factor=4)]}
     found = train(tmp_path / "a", Regression(), 3, pattern, steps=12, **settings)
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
     train(tmp_path / "b", Regression(), 3, pattern, steps=30, **settings)
-    late = lateness(tmp_path / "b" / "run")
+    late = staleness_counts(tmp_path / "b" / "run")
     assert late[0] >= 12 * 3
     assert max(late) > 0
 
@@ -183,10 +183,10 @@ def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> No
 @pytest.mark.full
 @pytest.mark.parametrize("staleness", [2, "none"])
 def test_no_gradient_is_stale_with_high_patience(tmp_path: Path, staleness: Any) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, staleness=staleness, patience=1e6)
     found = train(tmp_path, Regression(), 3, pattern, batch=24, eval_every=5, faults=[slow(rank=1, factor=4)])
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -195,7 +195,7 @@ def test_workers_run_ahead_when_patience_expires(tmp_path: Path) -> None:
     pattern = ParameterServer(staleness=4, patience=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 40, "faults": [delay(rank=1, seconds=0.05)]}
     train(tmp_path, Regression(), 3, pattern, **settings)
-    assert max(lateness(tmp_path / "run")) > 0
+    assert max(staleness_counts(tmp_path / "run")) > 0
 
 
 @pytest.mark.multiprocess
@@ -205,12 +205,12 @@ def test_slow_worker_causes_staleness_but_loses_no_gradient(tmp_path: Path, stal
         def optimizer(self, params: Any) -> torch.optim.Optimizer:
             return torch.optim.SGD(params, lr=0.05)
 
-    truth = train_plainly(Plain(), steps=30, batch=24, run_seed=3)
+    expected = train_plainly(Plain(), steps=30, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, staleness=staleness, correction="none")
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 30, "save_every": 7}
     found = train(tmp_path, Plain(), 3, pattern, faults=[delay(rank=1, seconds=0.02)], **settings)
-    assert distance(found, truth) <= EQUAL
-    late = lateness(tmp_path / "run")
+    assert distance(found, expected) <= EQUAL
+    late = staleness_counts(tmp_path / "run")
     assert sum(late.values()) == 30 * 3
     assert max(late) > 0
     assert staleness == "none" or max(late) <= staleness
@@ -227,7 +227,7 @@ def test_staleness_corrections_equal_the_papers() -> None:
         "rate": late / 3 + fresh,
         "dc": late + 0.5 * late.abs() * (now - read).clamp(-1 / 0.5, 1 / 0.5) + fresh,
     }
-    for correction, truth in expected.items():
+    for correction, gradient in expected.items():
         holding = object.__new__(ShardCopy)
         holding.flat, holding.version = flat, 7
         holding.pattern = ParameterServer(
@@ -237,7 +237,7 @@ def test_staleness_corrections_equal_the_papers() -> None:
         holding.versions = {5: memory_of(flat, read), 7: holding.memory}
         holding.take(flat.memory(), frozenset(), [])
         holding.join([Pushed(memory_of(flat, late), 5, 1.0, 0), Pushed(memory_of(flat, fresh), 7, 1.0, 1)], 2.0)
-        assert torch.allclose(holding.grads[0], 2 * truth, rtol=1e-12), correction
+        assert torch.allclose(holding.grads[0], 2 * gradient, rtol=1e-12), correction
 
 
 def test_delay_compensation_scales_with_the_gradient_and_keeps_its_sign() -> None:
@@ -273,11 +273,11 @@ def test_ahead_computes_gradients_at_extrapolated_parameters(
 ) -> None:
     """A single worker has no staleness, so it has an exact reference. Evaluation uses the actual parameters."""
     pattern = ParameterServer(staleness=staleness, **{"ahead": 1.25, **options})
-    truth, loss = train_ahead(Regression(kind), STEPS, pattern.ahead, pattern.start, run_seed=3)
+    expected, loss = train_ahead(Regression(kind), STEPS, pattern.ahead, pattern.start, run_seed=3)
     found = train(tmp_path, Regression(kind), 1, pattern, batch=24, eval_every=4)
-    assert distance(found, truth) <= EQUAL
-    told = [e.values["loss"] for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "eval"]
-    assert told[-1] == pytest.approx(loss, rel=1e-6)
+    assert distance(found, expected) <= EQUAL
+    reported = [e.values["loss"] for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "eval"]
+    assert reported[-1] == pytest.approx(loss, rel=1e-6)
     plain = train_plainly(Regression(kind), steps=STEPS, batch=24, run_seed=3)
     assert distance(found, plain) > 1e-4, "it read what was there"
 
@@ -285,12 +285,12 @@ def test_ahead_computes_gradients_at_extrapolated_parameters(
 @pytest.mark.multiprocess
 def test_extrapolation_restarts_at_the_third_version_after_a_resume(tmp_path: Path) -> None:
     """Earlier versions are not saved."""
-    truth, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3, restart=4)
+    expected, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3, restart=4)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": [kill(rank=1, step=6)]}
     with pytest.raises(MemberFailed):
         train(tmp_path, Regression(), 1, ParameterServer(staleness=1, ahead=1.0), restarts=0, **settings)
     weft.resume(tmp_path / "run", task=Regression())
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -306,7 +306,7 @@ def test_training_with_extrapolation_and_stale_gradients_converges(
     result = weft.run(Regression(), pattern, workers=3, faults=faults, run_dir=tmp_path / "run", **settings)
     losses = [loss for e in read_events(RunFolder(tmp_path / "run").events) for _, loss in losses_of(e)]
     assert result.train_loss < 0.8 * losses[0]
-    assert max(lateness(tmp_path / "run")) > 0
+    assert max(staleness_counts(tmp_path / "run")) > 0
 
 
 @pytest.mark.full
@@ -335,7 +335,7 @@ def test_defaults_converge_with_stale_gradients_and_momentum(tmp_path: Path, sta
     """Needs processes. Threads compute one at a time, so a slow one would block all others."""
     settings: dict[str, Any] = {"cluster": "local", "workers": 4, "steps": 200, "seed": 3}
     result = weft.run(Uneven(), ParameterServer(staleness=staleness), run_dir=tmp_path / "run", **settings)
-    assert max(lateness(tmp_path / "run")) > 0
+    assert max(staleness_counts(tmp_path / "run")) > 0
     assert result.metrics["accuracy"] > 0.9
     assert "SGD has momentum" in (tmp_path / "run" / "plan.json").read_text()
 
@@ -372,14 +372,14 @@ def test_backup_workers_skip_the_slowest_worker(tmp_path: Path) -> None:
     pattern = ParameterServer(servers=2, backup_workers=1)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [delay(rank=2, seconds=0.05)]}
     weft.run(Regression(), pattern, workers=3, steps=20, run_dir=tmp_path / "run", **settings)
-    assert sum(lateness(tmp_path / "run").values()) == 20 * 2
+    assert sum(staleness_counts(tmp_path / "run").values()) == 20 * 2
 
 
 @pytest.mark.full
 def test_empty_local_batches_do_not_complete_an_update(tmp_path: Path) -> None:
     """With 211 examples in batches of 30, only one worker has an example in the epoch's last batch."""
     train(tmp_path, Regression(), 3, ParameterServer(backup_workers=2), batch=30, steps=16)
-    assert sum(lateness(tmp_path / "run").values()) in range(16, 16 + 2 * 2 + 1)
+    assert sum(staleness_counts(tmp_path / "run").values()) in range(16, 16 + 2 * 2 + 1)
 
 
 @pytest.mark.smoke
@@ -387,13 +387,13 @@ def test_empty_local_batches_do_not_complete_an_update(tmp_path: Path) -> None:
 def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: int) -> None:
     """All local batches have the same gradient, so any subset has the same mean unless it is miscounted."""
 
-    class Alike(Constant):
+    class EqualGradients(Constant):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
             return sum((p.sum() for p in model.parameters()), torch.zeros((), dtype=batch[0].dtype))
 
-    truth = train_plainly(Alike(), steps=9, batch=24, run_seed=3)
+    expected = train_plainly(EqualGradients(), steps=9, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers, backup_workers=2)
-    assert distance(train(tmp_path, Alike(), 4, pattern, batch=24, steps=9), truth) <= EQUAL
+    assert distance(train(tmp_path, EqualGradients(), 4, pattern, batch=24, steps=9), expected) <= EQUAL
 
 
 # -- failures
@@ -402,10 +402,10 @@ def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: i
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_training_continues_without_a_killed_worker(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
-    assert distance(train(tmp_path, Regression(), 3, pattern, **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Regression(), 3, pattern, **settings), expected) <= EQUAL
     (left,) = [e for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "left"]
     assert (left.values["member"], "SIGKILL" in left.values["cause"]) == (1, True)
 
@@ -413,10 +413,10 @@ def test_training_continues_without_a_killed_worker(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 def test_reassigned_local_batch_starts_from_the_servers_statistics(tmp_path: Path) -> None:
     """A worker that computes two local batches of a step starts both from the same BatchNorm statistics."""
-    truth = train_under(tmp_path / "all", AllReduce())
+    expected = train_under(tmp_path / "all", AllReduce())
     settings: dict[str, Any] = {"dtype": "float64", "steps": 6, "batch": 24, "seed": 3, "run_dir": tmp_path / "run"}
     weft.run(Normed(), ParameterServer(servers=2), workers=3, faults=[kill(rank=1, step=2)], **settings)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -437,7 +437,7 @@ def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("server", rest_soak([0, 1]))
 def test_run_resumes_from_its_checkpoint_after_a_server_is_killed(tmp_path: Path, server: int) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {
         "cluster": "local",
         "batch": 24,
@@ -447,7 +447,7 @@ def test_run_resumes_from_its_checkpoint_after_a_server_is_killed(tmp_path: Path
     with pytest.raises(MemberFailed, match=f"Server {2 + server} failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), save_every=4, **settings)
     weft.resume(tmp_path / "run", pattern=ParameterServer(servers=3), task=Regression(), workers=1)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 # -- compression
@@ -523,8 +523,8 @@ def test_shared_memory_is_bit_equal_to_tcp(tmp_path: Path, workers: int, pattern
     found = train(tmp_path / "shm", Roomy(lent=True), workers, pattern, **settings)
     over_tcp = train(tmp_path / "tcp", Roomy(lent=False), workers, pattern, link="tcp", **settings)
     assert all(torch.equal(found[name], over_tcp[name]) for name in found)
-    truth = train_plainly(Roomy(), steps=6, batch=24, run_seed=3, clip=pattern.clip_norm)
-    assert distance(found, truth) <= EQUAL
+    expected = train_plainly(Roomy(), steps=6, batch=24, run_seed=3, clip=pattern.clip_norm)
+    assert distance(found, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -540,39 +540,39 @@ def test_failed_worker_does_not_corrupt_shared_buffers(
     class Steady(Roomy, Constant):
         loss = Constant.loss
 
-    truth = train_plainly(Steady(), steps=12, batch=24, run_seed=3)
+    expected = train_plainly(Steady(), steps=12, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 12, "link": "shm", "deadline_s": 2.0}
     pattern = ParameterServer(servers=servers, staleness=staleness, correction="none")
     faults = [fault(rank=1, step=4)]
-    assert distance(train(tmp_path, Steady(), 3, pattern, faults=faults, **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Steady(), 3, pattern, faults=faults, **settings), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 def test_server_killed_while_workers_read_its_memory_is_restarted(tmp_path: Path) -> None:
-    truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "restarts": 1, "save_every": 4}
     faults = [kill(rank=3, step=6)]
     found = train(tmp_path, Roomy(), 2, ParameterServer(servers=2), faults=faults, **settings)
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
-class Telling(torch.optim.SGD):
+class AddressLoggingSGD(torch.optim.SGD):
     def step(self, closure: Any = None) -> Any:
         print("steps at", *(p.data_ptr() for group in self.param_groups for p in group["params"]), flush=True)
         return super().step(closure)
 
 
-class Tells(Roomy):
+class LogsAddresses(Roomy):
     """Prints the addresses of the parameters that the server updates."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return Telling(params, lr=1e-3)
+        return AddressLoggingSGD(params, lr=1e-3)
 
 
 @pytest.mark.multiprocess
 def test_parameters_are_updated_in_place_in_shared_memory(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "eval_every": 4}
-    train(tmp_path, Tells(lent=True), 2, ParameterServer(), **settings)
+    train(tmp_path, LogsAddresses(lent=True), 2, ParameterServer(), **settings)
     logs = [path.read_text().splitlines() for path in (tmp_path / "run" / "logs").iterdir()]
     places = [line for log in logs for line in log if line.startswith("steps at")]
     assert len(places) == STEPS
@@ -581,9 +581,9 @@ def test_parameters_are_updated_in_place_in_shared_memory(tmp_path: Path) -> Non
 
 @pytest.mark.multiprocess
 def test_worker_keeps_shared_parameters_for_a_second_local_batch(tmp_path: Path) -> None:
-    truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
-    assert distance(train(tmp_path, Roomy(lent=True), 2, ParameterServer(), **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Roomy(lent=True), 2, ParameterServer(), **settings), expected) <= EQUAL
 
 
 class Writes(Roomy):
@@ -607,9 +607,9 @@ class Writes(Roomy):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["shm"])
 def test_task_that_writes_and_restores_parameters_gets_a_private_copy(tmp_path: Path, link: str) -> None:
-    truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, Writes(1, restores=True), 2, ParameterServer(), cluster="local", batch=24, link=link)
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -660,8 +660,8 @@ def test_training_continues_without_a_worker_that_sends_invalid_pushes(
         return send(self, server, message, payload)
 
     monkeypatch.setattr(worker.ServerConnection, "send", send_invalid)
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path, Regression(), 3, ParameterServer(servers=2), batch=24), truth) <= EQUAL
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path, Regression(), 3, ParameterServer(servers=2), batch=24), expected) <= EQUAL
     events = read_events(RunFolder(tmp_path / "run").events)
     assert any(e.kind == "warning" and "rejected" in e.values["text"] for e in events)
 
@@ -716,7 +716,7 @@ def test_arbitrary_bytes_decode_or_raise_comm_error(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"servers": 0}, "servers=0"),
         ({"staleness": -1}, "staleness=-1.*none"),
@@ -735,13 +735,13 @@ def test_arbitrary_bytes_decode_or_raise_comm_error(data: bytes) -> None:
         ({"accumulate": 0}, "accumulate=0"),
     ],
 )
-def test_invalid_options_are_rejected(options: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_options_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         ParameterServer(**options)
 
 
 @pytest.mark.parametrize(
-    ("pattern", "settings", "said"),
+    ("pattern", "settings", "message"),
     [
         (ParameterServer(servers=40), {}, "servers=40 is too many.*servers="),
         (ParameterServer(backup_workers=2), {}, "backup_workers=2.*at most 1"),
@@ -765,9 +765,9 @@ def test_invalid_options_are_rejected(options: dict[str, Any], said: str) -> Non
     ],
 )
 def test_incompatible_settings_are_rejected_before_the_first_step(
-    tmp_path: Path, pattern: ParameterServer, settings: dict[str, Any], said: str
+    tmp_path: Path, pattern: ParameterServer, settings: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         train(tmp_path, Regression(), 2, pattern, batch=24, **settings)
     assert not (tmp_path / "run" / "checkpoints").exists()
 
@@ -797,12 +797,12 @@ class Paced(Regression):
         return super().loss(model, batch)
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        made = Noted(params, lr=0.05, momentum=0.9)
+        made = CallbackSGD(params, lr=0.05, momentum=0.9)
         made.note = self.note
         return made
 
 
-class Noted(torch.optim.SGD):
+class CallbackSGD(torch.optim.SGD):
     note: Callable[[], None]
 
     def step(self, closure: Any = None) -> Any:
@@ -812,7 +812,7 @@ class Noted(torch.optim.SGD):
 
 @pytest.mark.multiprocess
 def test_throttle_paces_all_sockets_of_a_worker_and_of_a_server(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     (tmp_path / "notes").mkdir()
     faults = [weft_testing.throttle(rank, 1_000_000 + rank) for rank in (1, 3)]
     settings: dict[str, Any] = {"cluster": "local", "link": "tcp", "batch": 24, "faults": faults}
@@ -821,7 +821,7 @@ def test_throttle_paces_all_sockets_of_a_worker_and_of_a_server(tmp_path: Path) 
     paces = {e.member: (tmp_path / "notes" / str(e.values["pid"])).read_text() for e in started}
     assert {rank for rank, pace in paces.items() if pace == str(1_000_000 + rank)} == {1, 3}
     assert paces[0] == paces[2] != "0"
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
 # -- sparse embeddings
@@ -857,7 +857,7 @@ class WideNet(nn.Module):
         return self.table(rows).sum(1, keepdim=True)
 
 
-class Aside(Wide):
+class FunctionalLookup(Wide):
     """Reads the embedding's weight without calling the module."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -877,7 +877,7 @@ class Bounded(Wide):
 @pytest.mark.full
 def test_unsupported_uses_of_sparse_embeddings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match=r"table.weight.*nn.Embedding.*sparse=False"):
-        train(tmp_path / "a", Aside(), 2, ParameterServer(), batch=24)
+        train(tmp_path / "a", FunctionalLookup(), 2, ParameterServer(), batch=24)
     with pytest.raises(weft.WeftError, match=r"table.weight.*max_norm"):
         train(tmp_path / "b", Bounded(), 2, ParameterServer(), batch=24)
     with pytest.raises(ConfigError, match=r"correction=dc.*table.weight.*correction=rate"):
@@ -895,10 +895,10 @@ def test_any_worker_can_load_any_local_batch_of_a_stream(tmp_path: Path, data: s
     (tmp_path / "notes").mkdir()
     task, settings = Watched(source, str(tmp_path / "notes")), {"batch": 10, "steps": 26, "save_every": 5}
     world = 3 if data == "npy" else 1  # with shards, the global batches depend on the world size
-    truth = train(tmp_path / "all", task, world, cast(Any, AllReduce()), **settings)
+    expected = train(tmp_path / "all", task, world, cast(Any, AllReduce()), **settings)
     pattern, faults = ParameterServer(servers=1, staleness=0), [kill(rank=1, step=9)]
     found = train(tmp_path / "ps", task, 3, pattern, cluster="local", faults=faults, **settings)
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
     if data == "npy":
         return
     with pytest.raises(MemberFailed):
@@ -906,10 +906,10 @@ def test_any_worker_can_load_any_local_batch_of_a_stream(tmp_path: Path, data: s
             tmp_path / "cut", task, 2, pattern, cluster="local", faults=[kill(rank=2, step=13)], restarts=0, **settings
         )
     weft.resume(tmp_path / "cut" / "run", task=task, workers=3)
-    assert distance(final_parameters(tmp_path / "cut" / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "cut" / "run"), expected) <= EQUAL
 
 
-class Unhurried(Augmented):
+class Slow(Augmented):
     """Uses all global generators, and is slow enough for a signal to arrive."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -931,14 +931,14 @@ def test_stop_and_resume_is_bit_exact(tmp_path: Path) -> None:
     """Random numbers are seeded per local batch, regardless of which worker computes it."""
     settings: dict[str, Any] = {"workers": 3, "steps": 60, "batch": 24, "save_every": 10, "eval_every": 20}
     pattern = ParameterServer(servers=2)
-    calm = weft.run(Augmented(), pattern, run_dir=tmp_path / "calm", **settings)
+    undisturbed = weft.run(Augmented(), pattern, run_dir=tmp_path / "calm", **settings)
     with pytest.raises(weft.Interrupted, match="weft resume"):
-        weft.run(Unhurried(), pattern, run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
+        weft.run(Slow(), pattern, run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
     (stopped,) = [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "stopped"]
     assert 10 <= stopped < 60
     result = weft.resume(tmp_path / "run", task=Augmented())
-    assert (result.steps, result.loss) == (60, calm.loss)
-    a, b = final_parameters(calm.run_dir), final_parameters(tmp_path / "run")
+    assert (result.steps, result.loss) == (60, undisturbed.loss)
+    a, b = final_parameters(undisturbed.run_dir), final_parameters(tmp_path / "run")
     assert all(torch.equal(a[n], b[n]) for n in a)
 
 

@@ -61,7 +61,7 @@ class Gated(Regression):
         return super().loss(model, batch)
 
 
-class Course:
+class PartitionedRun:
     """A running job whose network the test controls."""
 
     def __init__(self, host: Host, process: subprocess.Popen[str], run_dir: Path) -> None:
@@ -84,7 +84,7 @@ class Course:
     def step(self) -> int:
         return max((int(e.values["last"]) for e in self.events("ticks")), default=0)
 
-    def goes_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait for three more steps."""
         now = self.step()
         self.wait(f"step {now + 3}", lambda: self.step() >= now + 3)
@@ -92,23 +92,23 @@ class Course:
     def views(self) -> list[dict[str, Any]]:
         return [e.values for e in self.events("view")]
 
-    def left_out(self, server: int) -> None:
+    def wait_until_excluded(self, server: int) -> None:
         """Wait for a view without ``server``. On a busy machine, another one may be excluded temporarily too."""
-        self.wait(f"a view without {server}", lambda: (v := self.views()) and not holds(v[-1], server))
+        self.wait(f"a view without {server}", lambda: (v := self.views()) and not has_replicas(v[-1], server))
         assert any(server in view["gone"] for view in self.views())
-        self.goes_on()
+        self.wait_for_progress()
 
-    def taken_in(self, server: int) -> None:
+    def wait_until_readmitted(self, server: int) -> None:
         """Wait until ``server`` holds replicas again."""
-        self.wait(f"a view with {server}", lambda: (v := self.views()) and holds(v[-1], server))
-        self.goes_on()
+        self.wait(f"a view with {server}", lambda: (v := self.views()) and has_replicas(v[-1], server))
+        self.wait_for_progress()
 
     def cut(self, side: Iterable[int], others: Iterable[int], both_ways: bool = True) -> None:
         """Drop all packets from ``side`` to ``others``, and by default also in the other direction."""
         members = [*(side := list(side)), *(others := list(others))]
         pids = {e.member: str(e.values["pid"]) for e in self.events("started")}
-        said = self.host.run([sys.executable, "-c", SOCKETS, *(pids[m] for m in members)]).stdout
-        sockets = {m: {(a, b) for a, b in own} for m, own in zip(members, json.loads(said), strict=True)}
+        output = self.host.run([sys.executable, "-c", SOCKETS, *(pids[m] for m in members)]).stdout
+        sockets = {m: {(a, b) for a, b in own} for m, own in zip(members, json.loads(output), strict=True)}
         pairs = [(a, b) for x in side for a, b in sockets[x] if any((b, a) in sockets[y] for y in others)]
         assert len(pairs) == len(side) * len(others)
         pairs += [(b, a) for a, b in pairs] * both_ways
@@ -124,27 +124,27 @@ class Course:
     def end(self) -> str:
         """Let the run finish at full speed, and return its stderr."""
         Path(f"{self.run_dir}-go").touch()
-        _, said = self.process.communicate(timeout=WAIT_S)
-        return str(said)
+        _, output = self.process.communicate(timeout=WAIT_S)
+        return str(output)
 
 
 @contextlib.contextmanager
-def course(tmp_path: Path, options: dict[str, Any], **settings: Any) -> Iterator[Course]:
+def start_run(tmp_path: Path, options: dict[str, Any], **settings: Any) -> Iterator[PartitionedRun]:
     settings = {"steps": STEPS, "run_dir": str(tmp_path / "run")} | settings
     with hosts(1) as (host,):
         command = [sys.executable, "-c", PROGRAM, json.dumps([options, settings])]
         process = host.popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         with process:
             try:
-                under_way = Course(host, process, tmp_path / "run")
-                under_way.wait("step 3", lambda: under_way.step() >= 3)
-                yield under_way
+                run = PartitionedRun(host, process, tmp_path / "run")
+                run.wait("step 3", lambda: run.step() >= 3)
+                yield run
             finally:
                 process.kill()
 
 
 @pytest.fixture(scope="module")
-def truth() -> dict[str, torch.Tensor]:
+def expected() -> dict[str, torch.Tensor]:
     return train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
 
 
@@ -152,73 +152,73 @@ REPLICAS = {"servers": 3, "replicas": 2, "detect_s": 1.0}
 
 
 def test_majority_continues_while_the_leader_and_a_worker_are_partitioned(
-    tmp_path: Path, truth: dict[str, torch.Tensor]
+    tmp_path: Path, expected: dict[str, torch.Tensor]
 ) -> None:
     """The majority recomputes the minority's local batches, and each counts once."""
-    with course(tmp_path, REPLICAS, workers=3, save_every=20) as run:
+    with start_run(tmp_path, REPLICAS, workers=3, save_every=20) as run:
         run.cut([3, 0], [1, 2, 4, 5])
-        run.left_out(3)
+        run.wait_until_excluded(3)
         run.heal()
-        run.taken_in(3)
+        run.wait_until_readmitted(3)
         run.cut([5], range(5))  # a follower that stays away until the run ends
-        run.left_out(5)
+        run.wait_until_excluded(5)
         assert "Error" not in run.end()
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-def test_one_way_partition_of_a_server_triggers_failover(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+def test_one_way_partition_of_a_server_triggers_failover(tmp_path: Path, expected: dict[str, torch.Tensor]) -> None:
     """First a server cannot receive, and then another one cannot send."""
-    with course(tmp_path, REPLICAS, workers=2, save_every=20) as run:
+    with start_run(tmp_path, REPLICAS, workers=2, save_every=20) as run:
         run.cut([0, 1, 3, 4], [2], both_ways=False)
-        run.left_out(2)
+        run.wait_until_excluded(2)
         run.heal()
-        run.taken_in(2)
+        run.wait_until_readmitted(2)
         run.cut([3], [0, 1, 2, 4], both_ways=False)
-        run.left_out(3)
+        run.wait_until_excluded(3)
         run.heal()
-        run.taken_in(3)
+        run.wait_until_readmitted(3)
         assert "Error" not in run.end()
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-def test_training_continues_without_a_partitioned_worker(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+def test_training_continues_without_a_partitioned_worker(tmp_path: Path, expected: dict[str, torch.Tensor]) -> None:
     """The worker exits after the timeout."""
-    with course(tmp_path, {}, workers=2, save_every=20, deadline_s=4.0) as run:
+    with start_run(tmp_path, {}, workers=2, save_every=20, deadline_s=4.0) as run:
         run.cut([0], [1, 2])
         run.wait("the end of worker 0", lambda: run.events("left"))
-        run.goes_on()
+        run.wait_for_progress()
         assert "Error" not in run.end()
         (left,) = run.events("left")
         assert left.values["member"] == 0
         assert "no heartbeat" in left.values["cause"]
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-def test_short_partition_drops_no_process(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
+def test_short_partition_drops_no_process(tmp_path: Path, expected: dict[str, torch.Tensor]) -> None:
     """Disconnect each process in turn for less than the timeout. The servers are not replicated."""
-    with course(tmp_path, {"servers": 2}, workers=2, save_every=20) as run:
+    with start_run(tmp_path, {"servers": 2}, workers=2, save_every=20) as run:
         for member in range(4):
             run.cut([member], [m for m in range(4) if m != member])
             time.sleep(0.3)
             run.heal()
-            run.goes_on()
+            run.wait_for_progress()
         assert "Error" not in run.end()
         assert not run.events("left")
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 def test_partitioned_unreplicated_server_is_named_and_the_run_resumes(
-    tmp_path: Path, truth: dict[str, torch.Tensor]
+    tmp_path: Path, expected: dict[str, torch.Tensor]
 ) -> None:
-    with course(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
+    with start_run(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
         run.cut([3], [0, 1, 2])
         _, error = run.process.communicate(timeout=WAIT_S)
         for words in ("Server [23] failed", "no heartbeat", "weft resume"):  # each side reports the other
             assert re.search(words, error), error
     Path(f"{tmp_path / 'run'}-go").touch()
     weft.resume(tmp_path / "run", task=Gated(f"{tmp_path / 'run'}-go"))
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-def holds(view: dict[str, Any], server: int) -> bool:
+def has_replicas(view: dict[str, Any], server: int) -> bool:
     return any(server in chain for chain in view["chains"])

@@ -46,12 +46,12 @@ class NoisyNet(MaskedNet):
 
 @pytest.mark.multiprocess
 def test_random_numbers_do_not_depend_on_stages_or_schedule(tmp_path: Path) -> None:
-    truth = train(tmp_path / "truth", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2)
+    expected = train(tmp_path / "truth", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2)
     for name, workers in [("zbv", 2), ("1f1b", 3)]:
         pattern = Pipeline(schedule=name, microbatches=4)
-        assert distance(train(tmp_path / f"{name}-{workers}", Noisy(), pattern, workers), truth) <= EQUAL
+        assert distance(train(tmp_path / f"{name}-{workers}", Noisy(), pattern, workers), expected) <= EQUAL
     others = train(tmp_path / "others", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2, seed=4)
-    assert distance(others, truth) > 1e-3, "nothing was drawn"
+    assert distance(others, expected) > 1e-3, "nothing was drawn"
 
 
 @pytest.mark.multiprocess
@@ -60,8 +60,8 @@ def test_transport_between_stages_is_planned_and_does_not_change_the_result(
     tmp_path: Path, link: str, between_stages: str
 ) -> None:
     """Stages wait for messages while they compute, so they use shared memory only on request."""
-    truth = train_plainly(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", MaskedBlocks(), Pipeline(schedule="zbv"), 2, link=link), truth) <= EQUAL
+    expected = train_plainly(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path / "run", MaskedBlocks(), Pipeline(schedule="zbv"), 2, link=link), expected) <= EQUAL
     links = json.loads((tmp_path / "run" / "plan.json").read_text())["links"]
     assert {one["carrier"] for one in links if one["group"] == "pipeline"} == {between_stages}
     assert {one["carrier"] for one in links if one["group"] != "pipeline"} == {"shm"}
@@ -87,8 +87,8 @@ def test_schedule_chosen_for_a_slow_link_is_kept_on_resume(tmp_path: Path, monke
     assert weft.resume(tmp_path / "run", task=MaskedBlocks("adamw")).steps == 6
     assert RunFolder(tmp_path / "run").config().measured == before
     assert [e.kind for e in read_events(tmp_path / "run" / "events.jsonl")].count("measured") == 1
-    truth = train_plainly(MaskedBlocks("adamw"), steps=6, batch=200, run_seed=3)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    expected = train_plainly(MaskedBlocks("adamw"), steps=6, batch=200, run_seed=3)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 def test_split_backward_supports_a_view_as_output() -> None:
@@ -96,11 +96,11 @@ def test_split_backward_supports_a_view_as_output() -> None:
     linear(x)[:, 1:].sum().backward()
     assert x.grad is not None
     assert linear.weight.grad is not None
-    truth, weights = x.grad.clone(), linear.weight.grad.clone()
+    expected, weights = x.grad.clone(), linear.weight.grad.clone()
     x.grad = linear.weight.grad = linear.bias.grad = None
     (back,), later = input_gradient([linear(x)[:, 1:]], [torch.ones(3, 3)], [x], list(linear.parameters()))
     later()
-    assert torch.equal(back, truth)
+    assert torch.equal(back, expected)
     assert torch.equal(linear.weight.grad, weights)
 
 
@@ -147,11 +147,11 @@ def test_running_buffers_equal_allreduce_with_accumulation(
     tmp_path: Path, pattern: Pattern, workers: int, task: weft.Task
 ) -> None:
     """Each buffer is stored and averaged by the stage that owns its block."""
-    truth = train(
+    expected = train(
         tmp_path / "plain", task, weft.AllReduce(accumulate=3), pattern.workload.num_local_batches(workers), batch=23
     )
-    assert any("running_mean" in name for name in truth)
-    assert distance(train(tmp_path / "run", task, pattern, workers, batch=23), truth) <= EQUAL
+    assert any("running_mean" in name for name in expected)
+    assert distance(train(tmp_path / "run", task, pattern, workers, batch=23), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -174,8 +174,8 @@ def test_short_last_batch_equals_gradient_accumulation(tmp_path: Path, task: wef
     The padding in the other micro-batches must have no effect.
     """
     job: dict[str, Any] = {"batch": 26, "steps": 10}
-    truth = train(tmp_path / "plain", task, weft.AllReduce(accumulate=8), 1, **job)
-    assert distance(train(tmp_path / "run", task, pattern, 2, **job), truth) <= EQUAL
+    expected = train(tmp_path / "plain", task, weft.AllReduce(accumulate=8), 1, **job)
+    assert distance(train(tmp_path / "run", task, pattern, 2, **job), expected) <= EQUAL
 
 
 class Grouped(MaskedBlocks):
@@ -197,7 +197,7 @@ class Grouped(MaskedBlocks):
 @pytest.mark.parametrize("by", ["place", "shape"])
 def test_parameter_groups_are_those_of_the_full_model(tmp_path: Path, by: str) -> None:
     """This also holds in checkpoints, because another pattern trains the second half."""
-    truth = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
     job: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "cluster": "local"}
     for k, (first, then, workers) in enumerate(
         [(Pipeline(schedule="zbv"), weft.AllReduce(), 1), (weft.AllReduce(), Pipeline(schedule="1f1b"), 2)]
@@ -206,10 +206,10 @@ def test_parameter_groups_are_those_of_the_full_model(tmp_path: Path, by: str) -
         with pytest.raises(MemberFailed):
             weft.run(Grouped(by), workers=3 - workers, pattern=first, run_dir=place, **begun)
         weft.resume(place, task=Grouped(by), pattern=then, workers=workers)
-        assert distance(final_parameters(place), truth) <= EQUAL
+        assert distance(final_parameters(place), expected) <= EQUAL
 
 
-class Sized(Regression):
+class SmallEvaluationBatches(Regression):
     """Asserts that evaluation batches are small."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
@@ -219,7 +219,7 @@ class Sized(Regression):
 
 @pytest.mark.multiprocess
 def test_evaluation_batch_size_is_bounded_by_the_microbatch_size(tmp_path: Path) -> None:
-    train(tmp_path / "run", Sized(), Pipeline(schedule="1f1b"), 2, batch=24, steps=2)
+    train(tmp_path / "run", SmallEvaluationBatches(), Pipeline(schedule="1f1b"), 2, batch=24, steps=2)
 
 
 class Checkpointed(Regression):
@@ -233,7 +233,7 @@ class CheckpointedNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.first, self.last = nn.Linear(6, 8), nn.Linear(8, 1)
-        self.blocks = nn.ModuleList(Forgetful() for _ in range(4))
+        self.blocks = nn.ModuleList(CheckpointedBlock() for _ in range(4))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         x = self.first(x)
@@ -243,7 +243,7 @@ class CheckpointedNet(nn.Module):
         return out
 
 
-class Forgetful(nn.Module):
+class CheckpointedBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.inside = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Dropout(0.1))
@@ -256,12 +256,12 @@ class Forgetful(nn.Module):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("schedule", ["zbv"])
 def test_blocks_can_use_activation_checkpointing(tmp_path: Path, schedule: str) -> None:
-    truth = train(tmp_path / "plain", Checkpointed(), Pipeline(schedule="gpipe", microbatches=4), 4)
+    expected = train(tmp_path / "plain", Checkpointed(), Pipeline(schedule="gpipe", microbatches=4), 4)
     run = train(tmp_path / "run", Checkpointed(), Pipeline(schedule=schedule, microbatches=4), 2)
-    assert distance(run, truth) <= EQUAL
+    assert distance(run, expected) <= EQUAL
 
 
-class Counts(Regression):
+class MetricsWithoutLoss(Regression):
     """The validation metrics omit the loss, which then needs a separate pass."""
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
@@ -272,16 +272,16 @@ class Counts(Regression):
 @pytest.mark.multiprocess
 def test_metrics_can_omit_the_loss(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "cluster": "local"}
-    truth = weft.run(Counts(), workers=1, run_dir=tmp_path / "one", **settings)
-    got = weft.run(Counts(), workers=2, pattern=Pipeline(), run_dir=tmp_path / "run", **settings)
-    assert (got.loss, got.metrics["error"]) == pytest.approx((truth.loss, truth.metrics["error"]), rel=1e-9)
+    expected = weft.run(MetricsWithoutLoss(), workers=1, run_dir=tmp_path / "one", **settings)
+    got = weft.run(MetricsWithoutLoss(), workers=2, pattern=Pipeline(), run_dir=tmp_path / "run", **settings)
+    assert (got.loss, got.metrics["error"]) == pytest.approx((expected.loss, expected.metrics["error"]), rel=1e-9)
 
 
 # -- invalid options
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"schedule": "fast"}, "Unknown schedule 'fast'"),
         ({"schedule": "1f1b", "stages_per_worker": 2}, "1f1b needs 1 stage per rank, not 2"),
@@ -290,6 +290,6 @@ def test_metrics_can_omit_the_loss(tmp_path: Path) -> None:
         ({"stages": 0}, "stages=0 is invalid"),
     ],
 )
-def test_invalid_options_are_rejected(options: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_options_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Pipeline(**options)

@@ -103,7 +103,7 @@ class Lookahead(torch.optim.Optimizer):
                 p.copy_(slow.lerp_(p, 0.5))
 
 
-class Telling(Lookahead):
+class LookaheadWithStateDict(Lookahead):
     """Saves the slow weights in its ``state_dict``, and requires them when loading."""
 
     def state_dict(self) -> dict[str, Any]:
@@ -140,7 +140,7 @@ class Counting(Plain):
         return (model(batch[0]) - target).pow(2).mean()
 
 
-class Centre(nn.Module):
+class Center(nn.Module):
     """Subtracts a running mean that is not a buffer. With ``reads=False``, it only records the mean."""
 
     def __init__(self, reads: bool = True) -> None:
@@ -148,18 +148,18 @@ class Centre(nn.Module):
         self.reads, self.mean = reads, torch.zeros(4)
 
     def forward(self, x: Tensor) -> Tensor:
-        centred = x - self.mean if self.reads else x
+        centered = x - self.mean if self.reads else x
         if self.training:
             self.mean = 0.8 * self.mean.to(x) + 0.2 * x.detach().mean(0) if self.reads else x.detach().mean(0)
-        return centred
+        return centered
 
 
-class Centred(Plain):
+class Centered(Plain):
     def __init__(self, reads: bool = True) -> None:
         self.reads = reads
 
     def model(self) -> nn.Module:
-        return nn.Sequential(Centre(self.reads), super().model())
+        return nn.Sequential(Center(self.reads), super().model())
 
 
 def train(path: Path, task: weft.Task, pattern: Pattern, **more: Any) -> dict[str, Tensor]:
@@ -174,11 +174,11 @@ def train(path: Path, task: weft.Task, pattern: Pattern, **more: Any) -> dict[st
         (lambda: InHook(closure=False), AllReduce(), 2),
         pytest.param(lambda: InHook(closure=True), AllReduce(), 2, marks=pytest.mark.ci),
         pytest.param(lambda: Slow(Lookahead), AllReduce(), 2, marks=pytest.mark.smoke),
-        (lambda: Slow(Telling), AllReduce(), 2),
+        (lambda: Slow(LookaheadWithStateDict), AllReduce(), 2),
         (lambda: Slow(Lookahead), LocalSGD(every=2), 2),
         (lambda: Slow(Lookahead), Gossip(), 2),
         pytest.param(Counting, AllReduce(), 2, marks=pytest.mark.smoke),
-        pytest.param(Centred, AllReduce(), 1, marks=pytest.mark.ci),
+        pytest.param(Centered, AllReduce(), 1, marks=pytest.mark.ci),
     ],
     ids=["hook", "closure", "attribute", "state_dict", "localsgd", "gossip", "task", "model"],
 )
@@ -192,7 +192,7 @@ def test_attributes_survive_a_resume(
     assert distance(final_parameters(tmp_path / "run"), whole) == 0
 
 
-class MadeLate(Plain):
+class LazyAverage(Plain):
     """Creates the averaging object during a step, so a resumed run has no object to restore it into."""
 
     def __init__(self, step: int = 1) -> None:
@@ -213,7 +213,7 @@ class MadeLate(Plain):
         return optimizer
 
 
-def looked_at(task: weft.Task, pattern: Pattern) -> Facts:
+def preflight_facts(task: weft.Task, pattern: Pattern) -> Facts:
     return preflight(
         task,
         pattern,
@@ -226,21 +226,21 @@ def looked_at(task: weft.Task, pattern: Pattern) -> Facts:
     ("task", "pattern", "told"),
     [
         (Slow(Lookahead), AllReduce(), ""),
-        (MadeLate(), AllReduce(), r"made.average \(an instance of Average.*resets it.*state_dict"),
+        (LazyAverage(), AllReduce(), r"made.average \(an instance of Average.*resets it.*state_dict"),
         (Slow(Lookahead), Sharded(), r"Lookahead.count.*'sharded' does not save.*optimizer.state\["),
         (Counting(), ParameterServer(), r"self.calls.*'ps' does not save"),
         (Plain(), Sharded(), ""),
     ],
 )
 def test_plan_lists_state_that_a_resume_resets(task: weft.Task, pattern: Pattern, told: str) -> None:
-    found = looked_at(task, pattern).unsaved
+    found = preflight_facts(task, pattern).unsaved
     assert re.search(told, found) if told else not found
 
 
 def test_lazily_created_state_warns_on_save_and_on_resume(tmp_path: Path) -> None:
     with pytest.raises(WeftError):
-        train(tmp_path, MadeLate(step=3), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
-    weft.resume(tmp_path, task=MadeLate(step=3))
+        train(tmp_path, LazyAverage(step=3), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
+    weft.resume(tmp_path, task=LazyAverage(step=3))
     told = [event.values["text"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "warning"]
     assert len([text for text in told if "a resumed run resets it" in text]) == 2
 
@@ -257,8 +257,8 @@ def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.unit
-@pytest.mark.parametrize(("task", "is_told"), [(Centred(), True), (Centred(reads=False), False), (Counting(), False)])
+@pytest.mark.parametrize(("task", "is_told"), [(Centered(), True), (Centered(reads=False), False), (Counting(), False)])
 def test_warns_about_a_running_mean_that_is_not_a_buffer(task: weft.Task, is_told: bool) -> None:
-    warnings = looked_at(task, AllReduce()).warnings
+    warnings = preflight_facts(task, AllReduce()).warnings
     assert any(re.search(r"model.0.mean.*register_buffer", text) for text in warnings) == is_told
     assert is_told or not warnings

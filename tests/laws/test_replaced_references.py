@@ -25,7 +25,7 @@ EXAMPLES, STEPS = 24, 8
 EQUAL = 1e-9
 
 
-class Centre(nn.Module):
+class Center(nn.Module):
     """Subtracts a running mean, which it updates from step ``since`` on."""
 
     def __init__(self, how: str, since: int) -> None:
@@ -35,7 +35,7 @@ class Centre(nn.Module):
         self.register_buffer("before", torch.zeros(4))
 
     def forward(self, x: Tensor) -> Tensor:
-        centred = x - self.mean - 0.1 * self.before
+        centered = x - self.mean - 0.1 * self.before
         self.calls += self.training
         if self.training and self.calls > self.since:
             new = 0.8 * self.mean + 0.2 * x.detach().mean(0)
@@ -44,7 +44,7 @@ class Centre(nn.Module):
                 self.mean.copy_(new)
             else:  # rebinds one buffer to the other's tensor
                 self.before, self.mean = self.mean, new
-        return centred
+        return centered
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -66,7 +66,7 @@ class Wrapper(torch.optim.Optimizer):
                 self.state.update(part.state)
 
 
-class Drawn(NamedTuple):
+class Variant(NamedTuple):
     buffers: str = "in place"  # how the buffers are updated
     since: int = 0  # the number of steps before their first update
     frozen: tuple[int, int] = (0, 0)  # the range of steps in which the first layer is frozen
@@ -74,12 +74,14 @@ class Drawn(NamedTuple):
 
 
 class Task(weft.Task):
-    def __init__(self, drawn: Drawn) -> None:
-        self.drawn, self.calls = drawn, 0
+    def __init__(self, variant: Variant) -> None:
+        self.variant, self.calls = variant, 0
 
     def model(self) -> nn.Module:
         torch.manual_seed(1)
-        return nn.Sequential(Centre(self.drawn.buffers, self.drawn.since), nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 1))
+        return nn.Sequential(
+            Center(self.variant.buffers, self.variant.since), nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 1)
+        )
 
     def data(self) -> tuple[Any, Any]:
         x = torch.randn(EXAMPLES, 4, generator=torch.Generator().manual_seed(0)) + torch.arange(EXAMPLES)[:, None] / 8
@@ -87,17 +89,17 @@ class Task(weft.Task):
         return pairs, pairs[::4]
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        begin, end = self.drawn.frozen
+        begin, end = self.variant.frozen
         if model.training and end:
             model[1].requires_grad_(not begin <= self.calls < end)
             self.calls += 1
         return (model(batch[0]) - batch[1]).pow(2).mean()
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        if self.drawn.optimizer.startswith("wrapper"):
-            return Wrapper(params, shows=self.drawn.optimizer == "wrapper that shows")
+        if self.variant.optimizer.startswith("wrapper"):
+            return Wrapper(params, shows=self.variant.optimizer == "wrapper that shows")
         optimizer = torch.optim.SGD(params, lr=0.02, weight_decay=0.1)
-        if self.drawn.optimizer == "average":
+        if self.variant.optimizer == "average":
             self.average = [p.detach().clone() for p in optimizer.param_groups[0]["params"]]
             optimizer.register_step_post_hook(self.take_average)
         return optimizer
@@ -107,28 +109,28 @@ class Task(weft.Task):
             mean.lerp_(p.detach(), 0.3)
 
 
-def one_process(drawn: Drawn) -> dict[str, Tensor]:
-    return train_on_all(Task(drawn), STEPS)
+def one_process(variant: Variant) -> dict[str, Tensor]:
+    return train_on_all(Task(variant), STEPS)
 
 
-def train(path: Path, drawn: Drawn, pattern: Pattern, **more: Any) -> dict[str, Tensor]:
+def train(path: Path, variant: Variant, pattern: Pattern, **more: Any) -> dict[str, Tensor]:
     given = {"workers": 2, "batch": EXAMPLES, "steps": STEPS, "dtype": "float64", "cluster": "inprocess"} | more
-    weft.run(Task(drawn), pattern=pattern, run_dir=path, **given)
+    weft.run(Task(variant), pattern=pattern, run_dir=path, **given)
     return final_parameters(path)
 
 
 @pytest.mark.parametrize(
-    "drawn",
+    "variant",
     [
-        pytest.param(Drawn("anew", since=3, frozen=(0, 4), optimizer="wrapper"), marks=pytest.mark.unit),
-        Drawn("anew", since=0, frozen=(3, 99), optimizer="average"),
-        Drawn("in place", since=3, frozen=(3, 99), optimizer="wrapper that shows"),
-        Drawn("in place", since=0, frozen=(0, 4), optimizer="sgd"),
+        pytest.param(Variant("anew", since=3, frozen=(0, 4), optimizer="wrapper"), marks=pytest.mark.unit),
+        Variant("anew", since=0, frozen=(3, 99), optimizer="average"),
+        Variant("in place", since=3, frozen=(3, 99), optimizer="wrapper that shows"),
+        Variant("in place", since=0, frozen=(0, 4), optimizer="sgd"),
     ],
 )
-def test_allreduce_equals_one_process(tmp_path: Path, drawn: Drawn) -> None:
-    got = train(tmp_path, drawn, AllReduce())
-    assert distance(got, one_process(drawn)) <= EQUAL
+def test_allreduce_equals_one_process(tmp_path: Path, variant: Variant) -> None:
+    got = train(tmp_path, variant, AllReduce())
+    assert distance(got, one_process(variant)) <= EQUAL
 
 
 ONE_STEP = {"rounds": 0, "clients": 2, "local_steps": 1, "stack": "off"}
@@ -143,14 +145,14 @@ PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {
 }
 NEVER = 99
 CASES = {
-    "buffers anew": Drawn(buffers="anew"),
-    "buffers later": Drawn(buffers="anew", since=3),
-    "frozen later": Drawn(since=NEVER, frozen=(3, NEVER)),
-    "thawed": Drawn(since=NEVER, frozen=(0, 4)),
-    "wrapper": Drawn(since=NEVER, optimizer="wrapper that shows"),
-    "average": Drawn(since=NEVER, optimizer="average"),
-    "buffers later, wrapper": Drawn(buffers="anew", since=3, optimizer="wrapper that shows"),
-    "all at once": Drawn(buffers="anew", since=3, frozen=(3, 6), optimizer="average"),
+    "buffers anew": Variant(buffers="anew"),
+    "buffers later": Variant(buffers="anew", since=3),
+    "frozen later": Variant(since=NEVER, frozen=(3, NEVER)),
+    "thawed": Variant(since=NEVER, frozen=(0, 4)),
+    "wrapper": Variant(since=NEVER, optimizer="wrapper that shows"),
+    "average": Variant(since=NEVER, optimizer="average"),
+    "buffers later, wrapper": Variant(buffers="anew", since=3, optimizer="wrapper that shows"),
+    "all at once": Variant(buffers="anew", since=3, frozen=(3, 6), optimizer="average"),
 }
 
 
@@ -194,18 +196,18 @@ def test_other_patterns_reject_unsupported_changes(tmp_path: Path, name: str, ca
 @pytest.mark.ci
 @pytest.mark.parametrize("optimizer", rest_full(["wrapper", "wrapper that shows"]))
 def test_nested_optimizers_survive_a_resume(tmp_path: Path, optimizer: str) -> None:
-    drawn = Drawn(buffers="anew", optimizer=optimizer)
+    variant = Variant(buffers="anew", optimizer=optimizer)
     with pytest.raises(WeftError):
-        train(tmp_path, drawn, AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
-    weft.resume(tmp_path, task=Task(drawn))
-    assert distance(final_parameters(tmp_path), one_process(drawn)) <= EQUAL
+        train(tmp_path, variant, AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
+    weft.resume(tmp_path, task=Task(variant))
+    assert distance(final_parameters(tmp_path), one_process(variant)) <= EQUAL
 
 
-class Beside(Task):
+class ExternalParameter(Task):
     """The loss uses a parameter outside the model. With ``given``, the optimizer gets it too."""
 
     def __init__(self, given: bool = False, fixed: bool = False) -> None:
-        super().__init__(Drawn(since=NEVER))
+        super().__init__(Variant(since=NEVER))
         self.given, self.scale = given, nn.Linear(1, 1)
         self.scale.train(not fixed)
 
@@ -216,7 +218,7 @@ class Beside(Task):
         return torch.optim.SGD([*params, *(self.scale.parameters() if self.given else ())], lr=0.01)
 
 
-class Thaws(Task):
+class Unfreezes(Task):
     def model(self) -> nn.Module:
         model = super().model()
         model[1].requires_grad_(False)
@@ -227,7 +229,7 @@ class Replaces(Task):
     """Replaces the last layer, or its weight, at step ``at``."""
 
     def __init__(self, what: str = "parameter", at: int = 3) -> None:
-        super().__init__(Drawn(since=NEVER))
+        super().__init__(Variant(since=NEVER))
         self.what, self.at = what, at
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -268,14 +270,14 @@ class Grows(Task):
 @pytest.mark.parametrize(
     ("task", "cause"),
     [
-        (Beside(), "'weight' of Linear.*not in the model.*Add it to the model"),
-        (Beside(given=True), "'weight' of Linear.*Add it to the model"),
+        (ExternalParameter(), "'weight' of Linear.*not in the model.*Add it to the model"),
+        (ExternalParameter(given=True), "'weight' of Linear.*Add it to the model"),
         (
-            Thaws(Drawn(since=NEVER, frozen=(0, 3))),
+            Unfreezes(Variant(since=NEVER, frozen=(0, 3))),
             "Step 4 unfreezes parameter '1.weight'.*Leave requires_grad=True in model",
         ),
         (Replaces(), "Step 3 replaces or removes parameter '3.weight'"),
-        (Grows(Drawn(since=NEVER)), "changes the shape of buffer '0.mean'.*final shape"),
+        (Grows(Variant(since=NEVER)), "changes the shape of buffer '0.mean'.*final shape"),
     ],
 )
 def test_state_that_would_not_be_trained_or_saved_is_rejected(tmp_path: Path, task: weft.Task, cause: str) -> None:
@@ -285,4 +287,6 @@ def test_state_that_would_not_be_trained_or_saved_is_rejected(tmp_path: Path, ta
 
 def test_loss_can_use_an_external_module_in_eval_mode(tmp_path: Path) -> None:
     """A perceptual loss uses a pretrained network in this way."""
-    assert weft.run(Beside(fixed=True), workers=2, batch=EXAMPLES, steps=2, cluster="inprocess", run_dir=tmp_path)
+    assert weft.run(
+        ExternalParameter(fixed=True), workers=2, batch=EXAMPLES, steps=2, cluster="inprocess", run_dir=tmp_path
+    )

@@ -35,18 +35,18 @@ from weft.testing import drop, freeze, kill
 )
 def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int, servers: int, replicas: int) -> None:
     """Includes sparse, conditionally unused and tied weights."""
-    truth = train_plainly(make(), steps=STEPS, batch=17, run_seed=3)
+    expected = train_plainly(make(), steps=STEPS, batch=17, run_seed=3)
     pattern = ParameterServer(servers=servers, replicas=replicas)
-    assert distance(train(tmp_path, make(), workers, pattern, batch=17), truth) <= EQUAL
+    assert distance(train(tmp_path, make(), workers, pattern, batch=17), expected) <= EQUAL
 
 
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_killed_leader_fails_over(tmp_path: Path) -> None:
     """No update is lost, and the run does not restart."""
-    truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
+    expected = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 17, "save_every": 4, "faults": [kill(rank=2, step=6)]}
-    assert distance(train(tmp_path, Odd(), 2, ParameterServer(servers=3, replicas=2), **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Odd(), 2, ParameterServer(servers=3, replicas=2), **settings), expected) <= EQUAL
     view, *others = events_of(tmp_path / "run", "view")
     assert not any(other.values["gone"] for other in others)  # it may be back before the end
     assert view.values["gone"] == [2]
@@ -58,11 +58,11 @@ def test_killed_leader_fails_over(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_running_buffers_and_clipping_survive_a_failover(tmp_path: Path) -> None:
-    truth = train_under(tmp_path / "all", AllReduce(clip_norm=0.05))
+    expected = train_under(tmp_path / "all", AllReduce(clip_norm=0.05))
     settings: dict[str, Any] = {"dtype": "float64", "steps": 6, "batch": 24, "seed": 3, "run_dir": tmp_path / "run"}
     pattern = ParameterServer(servers=2, replicas=2, clip_norm=0.05)
     weft.run(Normed(), pattern, workers=3, faults=[kill(rank=3, step=3)], **settings)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 class Slow(Regression):
@@ -76,12 +76,12 @@ class Slow(Regression):
 @pytest.mark.multiprocess
 def test_frozen_server_fails_over_and_is_readmitted(tmp_path: Path) -> None:
     """Once it holds replicas again, the run survives the loss of the other server."""
-    truth = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2, detect_s=2.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=2, step=6)]}
     seen: list[str] = []
 
-    def tend() -> None:
+    def inject_faults() -> None:
         """Unfreeze server 2 after the failover. Kill server 3 once training has advanced with both replicas."""
         events, until = RunFolder(tmp_path / "run").events, time.monotonic() + 60
         while time.monotonic() < until and len(seen) < 2:
@@ -98,24 +98,24 @@ def test_frozen_server_fails_over_and_is_readmitted(tmp_path: Path) -> None:
                     os.kill(pids[3], signal.SIGKILL)
                     seen.append("killed")
 
-    watcher = threading.Thread(target=tend)
+    watcher = threading.Thread(target=inject_faults)
     watcher.start()
     found = train(tmp_path, Slow(), 2, pattern, **settings)
     watcher.join()
     assert seen == ["woken", "killed"]
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 def test_run_resumes_from_its_checkpoint_after_losing_all_replicas(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     faults = [kill(rank=2, step=6), kill(rank=3, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
     with pytest.raises(MemberFailed, match="Server [23] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), restarts=0, **settings)
     assert not events_of(tmp_path / "run", "back", "restarted")
     weft.resume(tmp_path / "run", task=Regression(), pattern=AllReduce())
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -131,33 +131,33 @@ def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Path) -> None:
     """All steps complete, and the result is closer to the reference than if half of them had been lost."""
-    start, truth = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
+    start, expected = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
     pattern = ParameterServer(servers=3, replicas=2, staleness="none", correction="rate", ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 60, "seed": 3, "run_dir": tmp_path / "run"}
     result = weft.run(
         Regression("plain"), pattern, workers=3, dtype="float64", faults=[kill(rank=4, step=30)], **settings
     )
     assert result.steps == 60
-    assert distance(final_parameters(tmp_path / "run"), truth) < 0.5 * distance(start, truth)
+    assert distance(final_parameters(tmp_path / "run"), expected) < 0.5 * distance(start, expected)
 
 
 @pytest.mark.multiprocess
 def test_extrapolation_survives_a_failover(tmp_path: Path) -> None:
-    truth, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3)
+    expected, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3)
     pattern = ParameterServer(servers=3, replicas=2, staleness=1, ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=6)]}
-    assert distance(train(tmp_path, Regression(), 1, pattern, **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Regression(), 1, pattern, **settings), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 def test_run_that_lost_a_server_resumes_with_another_layout(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4}
     faults = [kill(rank=2, step=3), kill(rank=0, step=9), kill(rank=1, step=9)]
     with pytest.raises(MemberFailed, match="Worker [01] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), faults=faults, **settings)
     weft.resume(tmp_path / "run", task=Regression(), workers=1, pattern=ParameterServer(servers=4, replicas=3))
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 def test_invalid_replication_options_are_rejected() -> None:

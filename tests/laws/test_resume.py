@@ -250,7 +250,7 @@ def test_resume_with_another_layout_equals_one_process(
 
 def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
     """Check that both export formats reproduce the validation loss that the stopped run reported."""
-    (told,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
+    (reported,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
     done = weft.export(run_dir)
     assert (done.path, done.step) == (run_dir / "model.safetensors", SAVED)
     assert "last.weight" not in load_file(done.path), "stored once"
@@ -262,14 +262,14 @@ def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
     batch = [torch.stack(each).double() for each in zip(*held_out, strict=True)]
     for each in (model, same):
         assert each.last.weight is each.first.weight
-        assert task.loss(each, batch).item() == pytest.approx(told, rel=1e-12)
+        assert task.loss(each, batch).item() == pytest.approx(reported, rel=1e-12)
 
 
 # -- pattern-specific state (in threads, so without model parallelism)
 
 
 #: Sends all elements of small tensors and leaves no residual, but still applies momentum before compression.
-ALL_SENT = AllReduce(compress="topk:0.999999:full")
+FULL_RATE = AllReduce(compress="topk:0.999999:full")
 INPROCESS: dict[str, Any] = {"cluster": "inprocess"}
 
 
@@ -306,7 +306,7 @@ def train_with_momentum_before(taken: Collection[int]) -> dict[str, Tensor]:
     return {n: t.detach() for n, t in model.state_dict().items()}
 
 
-def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
+def reference_for(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     """Return the reference parameters. For SGD, it does not matter where the momentum is applied."""
     if optimizer == "adamw":
         return train_with_momentum_before(taken)
@@ -319,13 +319,13 @@ def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     ("optimizer", "before", "after"),
     rest_full(
         [
-            ("sgd", (ALL_SENT, 2), (ALL_SENT, 3)),
-            ("adamw", (ALL_SENT, 2), (AllReduce(), 2)),
-            ("sgd", (AllReduce(), 2), (ALL_SENT, 2)),
-            ("sgd", (ALL_SENT, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
-            ("adamw", (ALL_SENT, 3), (ALL_SENT, 1)),
-            ("adamw", (ALL_SENT, 2), (AllReduce(compress="randomk:0.999999"), 3)),
-            ("adamw", (ALL_SENT, 1), (ALL_SENT, 3)),
+            ("sgd", (FULL_RATE, 2), (FULL_RATE, 3)),
+            ("adamw", (FULL_RATE, 2), (AllReduce(), 2)),
+            ("sgd", (AllReduce(), 2), (FULL_RATE, 2)),
+            ("sgd", (FULL_RATE, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
+            ("adamw", (FULL_RATE, 3), (FULL_RATE, 1)),
+            ("adamw", (FULL_RATE, 2), (AllReduce(compress="randomk:0.999999"), 3)),
+            ("adamw", (FULL_RATE, 1), (FULL_RATE, 3)),
         ],
         keep=2,
     ),
@@ -338,7 +338,7 @@ def test_resume_moves_momentum_between_codec_and_optimizer(
     halves = [range(1, SAVED + 1), range(SAVED + 1, STEPS + 1)]
     taken = [step for (pattern, workers), half in zip((before, after), halves, strict=True) for step in half
              if workers > 1 and "0.999999" in pattern.compress]  # fmt: skip
-    assert distance(final_parameters(tmp_path / "run"), truth_of(optimizer, taken)) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), reference_for(optimizer, taken)) <= EQUAL
 
 
 @pytest.mark.full
@@ -347,12 +347,12 @@ def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> Non
     """Adam's bias correction must include the steps before the codec took over the momentum."""
     run_dir, task = tmp_path / "run", Regression("adamw")
     stop(run_dir, AllReduce(), 2, task, **INPROCESS | {"save_every": 2}, at=4)
-    for pattern, at in [(ALL_SENT, 6), (None, 7), (AllReduce(), 8)]:
+    for pattern, at in [(FULL_RATE, 6), (None, 7), (AllReduce(), 8)]:
         with pytest.raises(MemberFailed, match="Raised by the injected"):
             weft.resume(run_dir, task=task, pattern=pattern, save_every=1, faults=[raise_error(rank=0, step=at)])
     weft.resume(run_dir, task=task)
     assert [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"] == [2, 4, 5, 6]
-    assert distance(final_parameters(run_dir), truth_of("adamw", [3, 4, 5])) <= EQUAL
+    assert distance(final_parameters(run_dir), reference_for("adamw", [3, 4, 5])) <= EQUAL
 
 
 @pytest.mark.smoke
@@ -362,7 +362,7 @@ def test_resuming_allreduce_as_local_sgd_equals_post_local_sgd(tmp_path: Path, w
     stop(tmp_path / "run", AllReduce(), 3, Regression("adamw"), **INPROCESS)
     pattern = LocalSGD(every=2, outer=Outer.presets["diloco"])
     weft.resume(tmp_path / "run", task=Regression("adamw"), pattern=pattern, workers=workers)
-    truth = train_apart(
+    expected = train_apart(
         Regression("adamw"),
         workers=workers,
         every=2,
@@ -372,7 +372,7 @@ def test_resuming_allreduce_as_local_sgd_equals_post_local_sgd(tmp_path: Path, w
         outer=(0.7, 0.9, True),
         run_seed=3,
     )
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.full
@@ -391,15 +391,15 @@ def test_outer_momentum_survives_a_change_of_codec_or_islands(
 ) -> None:
     """With equal local batches, an island of n workers equals one worker with n times the batch size."""
     task = Regression("plain")  # has no per-island optimizer state
-    truth = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
+    expected = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
     stop(tmp_path / "run", *before, task, **INPROCESS)
     weft.resume(tmp_path / "run", task=task, **after)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(
-    ("before", "after", "says"),
+    ("before", "after", "message"),
     rest_full([
         (
             (AllReduce(compress="topk:0.05"), 2),
@@ -421,12 +421,12 @@ def test_outer_momentum_survives_a_change_of_codec_or_islands(
     ], keep=2),
 )  # fmt: skip
 def test_plan_lists_dropped_state(
-    tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], says: list[str]
+    tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], message: list[str]
 ) -> None:
     stop(tmp_path / "run", *before, Regression(), **INPROCESS)
     assert weft.resume(tmp_path / "run", task=Regression(), pattern=after[0], workers=after[1]).steps == STEPS
     notes = notes_of(tmp_path / "run")
-    assert all(text in notes for text in says), notes
+    assert all(text in notes for text in message), notes
 
 
 @pytest.mark.full
@@ -514,7 +514,7 @@ def test_automatic_choices_are_reset_on_a_pattern_change(tmp_path: Path) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("settings", "kind", "says"),
+    ("settings", "kind", "message"),
     [
         ({"pattern": "sharted"}, UnknownName, "Did you mean 'sharded'"),
         ({"pattern_options": {"evry": "2"}}, UnknownName, "evry"),
@@ -529,11 +529,11 @@ def test_automatic_choices_are_reset_on_a_pattern_change(tmp_path: Path) -> None
     ],
 )
 def test_invalid_resume_is_rejected_and_keeps_the_config(
-    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str
+    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], message: str
 ) -> None:
     stop(tmp_path / "run", AllReduce(), 2, Regression(), **INPROCESS)
     before = (tmp_path / "run" / "config.json").read_bytes()
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         weft.resume(tmp_path / "run", task=Regression(), **settings)
     assert (tmp_path / "run" / "config.json").read_bytes() == before
 
@@ -549,7 +549,7 @@ class Wider(Split):
         return model
 
 
-ANOTHER = (
+MODEL_MISMATCH = (
     r"for a different model: more\.bias \(only in the task's model\), more\.weight \(only in the task's model\), layers\.1\.weight has "
     r"shape \(5, 8\) in the checkpoint and \(10, 8\) in the task's model, layers\.1\.bias .*, layers\.2\.weight .* and 2 more\. Resume"
 )
@@ -567,7 +567,7 @@ def test_different_model_is_rejected_with_the_differences(tmp_path: Path, after:
     stop(run_dir, AllReduce(), 2, Split(), cluster=cluster)
     pattern, workers = ALL[after]
     before = (run_dir / "config.json").read_bytes()
-    with pytest.raises(CheckpointError, match=ANOTHER):
+    with pytest.raises(CheckpointError, match=MODEL_MISMATCH):
         weft.resume(run_dir, task=Wider(), pattern=pattern, workers=workers)
     assert (run_dir / "config.json").read_bytes() == before
 

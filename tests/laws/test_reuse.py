@@ -42,9 +42,9 @@ class Block(nn.Module):
 Step = tuple[str, "int | Sequence[Step]"]
 
 
-def draw_steps(rng: random.Random, depth: int = 2) -> list[Step]:
+def sample_steps(rng: random.Random, depth: int = 2) -> list[Step]:
     def what() -> int | Sequence[Step]:
-        return draw_steps(rng, depth - 1) if depth and rng.random() < 0.4 else rng.randrange(2)
+        return sample_steps(rng, depth - 1) if depth and rng.random() < 0.4 else rng.randrange(2)
 
     return [(rng.choice(["plain", "reentrant", "reentrant", "saved"]), what()) for _ in range(rng.randint(2, 3))]
 
@@ -54,17 +54,17 @@ class Net(nn.Module):
 
     def __init__(self, seed: int) -> None:
         super().__init__()
-        self.steps = draw_steps(random.Random(seed))
+        self.steps = sample_steps(random.Random(seed))
         self.first, self.blocks, self.last = nn.Linear(6, 6), nn.ModuleList([Block(), Block()]), nn.Linear(6, 1)
 
     def forward(self, x: Tensor) -> Tensor:
-        return self.last(self.go(self.first(x), self.steps))
+        return self.last(self.run_steps(self.first(x), self.steps))
 
-    def go(self, x: Tensor, steps: Sequence[Step]) -> Tensor:
+    def run_steps(self, x: Tensor, steps: Sequence[Step]) -> Tensor:
         for how, what in steps:
 
             def run(x: Tensor, what: int | Sequence[Step] = what) -> Tensor:
-                return self.blocks[what](x) if isinstance(what, int) else self.go(x, what)
+                return self.blocks[what](x) if isinstance(what, int) else self.run_steps(x, what)
 
             x = run(x) if how == "plain" else checkpoint(run, x, use_reentrant=how == "reentrant")
         return x
@@ -113,8 +113,8 @@ class Boxed(Reused):
 def test_reused_checkpointed_blocks_equal_one_process(tmp_path: Path, task: type[weft.Task], pattern: Pattern) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "seed": 3, "cluster": "local"}
     run = weft.run(task(), pattern=pattern, workers=2, run_dir=tmp_path / "run", **settings)
-    truth = train_plainly(task(), steps=3, batch=24, run_seed=3)
-    assert distance(final_parameters(run.run_dir), truth) <= EQUAL
+    expected = train_plainly(task(), steps=3, batch=24, run_seed=3)
+    assert distance(final_parameters(run.run_dir), expected) <= EQUAL
 
 
 def test_pipeline_rejects_reused_blocks_before_training() -> None:

@@ -38,11 +38,11 @@ WAIT_S = 30.0
 
 
 @pytest.fixture(scope="module")
-def truth() -> dict[str, Tensor]:
+def expected() -> dict[str, Tensor]:
     return train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
 
 
-def first_to_come(mark: Path) -> bool:
+def claim_marker(mark: Path) -> bool:
     try:
         mark.touch(exist_ok=False)
     except FileExistsError:
@@ -60,14 +60,14 @@ def saved_steps(run_dir: Path) -> list[int]:
 # -- memory
 
 
-def beyond_the_limit() -> None:
+def exceed_rlimit() -> None:
     """Limit the address space to its current size, and then allocate more."""
     now = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     resource.setrlimit(resource.RLIMIT_AS, (now, resource.RLIM_INFINITY))
     torch.empty(1 << 30, dtype=torch.uint8)
 
 
-def numpys_limit() -> None:
+def exceed_numpy_limit() -> None:
     np.empty(1 << 60, np.uint8)
 
 
@@ -76,13 +76,13 @@ def plain_memory_error() -> None:
 
 
 SHORTAGES: dict[str, tuple[Callable[[], None], str]] = {
-    "limit": (beyond_the_limit, "can't allocate memory|MemoryError: out of memory"),
-    "numpy": (numpys_limit, "Unable to allocate 1.00 EiB"),
+    "limit": (exceed_rlimit, "can't allocate memory|MemoryError: out of memory"),
+    "numpy": (exceed_numpy_limit, "Unable to allocate 1.00 EiB"),
     "plain": (plain_memory_error, "MemoryError: out of memory"),
 }
 
 
-class Hungry(Regression):
+class OutOfMemory(Regression):
     """The first server that reaches update ``at`` runs out of memory."""
 
     def __init__(self, mark: Path, how: str, at: int = 6) -> None:
@@ -90,58 +90,60 @@ class Hungry(Regression):
         self.mark, self.how, self.at = mark, how, at
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return HungrySGD(params, self)
+        return OutOfMemorySGD(params, self)
 
 
-class HungrySGD(torch.optim.SGD):
-    def __init__(self, params: Iterable[nn.Parameter], task: Hungry) -> None:
+class OutOfMemorySGD(torch.optim.SGD):
+    def __init__(self, params: Iterable[nn.Parameter], task: OutOfMemory) -> None:
         super().__init__(params, lr=0.05, momentum=0.9)
         self.task, self.steps = task, 0
 
     def step(self, closure: Any = None) -> Any:
         self.steps += 1
-        if self.steps >= self.task.at and first_to_come(self.task.mark):
+        if self.steps >= self.task.at and claim_marker(self.task.mark):
             SHORTAGES[self.task.how][0]()
         return super().step(closure)
 
 
 @pytest.mark.multiprocess
-def test_server_out_of_memory_fails_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_server_out_of_memory_fails_the_run_and_is_named(tmp_path: Path, expected: dict[str, Tensor]) -> None:
     with pytest.raises(MemberFailed) as caught:
-        train(tmp_path, Hungry(tmp_path / "mark", "limit"), 2, ParameterServer(servers=2), **LOCAL)
+        train(tmp_path, OutOfMemory(tmp_path / "mark", "limit"), 2, ParameterServer(servers=2), **LOCAL)
     assert re.match(r"Server [23] failed after step \d+: ", caught.value.message)
     assert re.search(SHORTAGES["limit"][1], caught.value.message)
     assert f"weft resume {tmp_path / 'run'}" in caught.value.message
     assert saved_steps(tmp_path / "run") == [4]
-    weft.resume(tmp_path / "run", task=Hungry(tmp_path / "mark", "limit"))
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    weft.resume(tmp_path / "run", task=OutOfMemory(tmp_path / "mark", "limit"))
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
-def test_replicated_server_out_of_memory_fails_over(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_replicated_server_out_of_memory_fails_over(tmp_path: Path, expected: dict[str, Tensor]) -> None:
     """An event reports the server and the cause."""
     pattern = ParameterServer(servers=2, replicas=2)
-    found = train(tmp_path, Hungry(tmp_path / "mark", "numpy"), 2, pattern, **LOCAL)
-    assert distance(found, truth) <= EQUAL
+    found = train(tmp_path, OutOfMemory(tmp_path / "mark", "numpy"), 2, pattern, **LOCAL)
+    assert distance(found, expected) <= EQUAL
     (left,) = events_of(tmp_path / "run", "left")
     assert re.search(SHORTAGES["numpy"][1], left.values["cause"])
     assert events_of(tmp_path / "run", "view")[0].values["gone"] == [left.values["member"]]
 
 
 @pytest.mark.multiprocess
-def test_all_servers_out_of_memory_fail_the_run_and_one_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_all_servers_out_of_memory_fail_the_run_and_one_is_named(tmp_path: Path, expected: dict[str, Tensor]) -> None:
     """An allocation that fails on the leader also fails on its successor."""
 
-    class Insatiable(Hungry):
+    class AlwaysOutOfMemory(OutOfMemory):
         def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
             self.mark = self.mark.with_name(f"mark-{os.getpid()}")
             return super().optimizer(params)
 
     with pytest.raises(MemberFailed, match="Server [23] failed.*MemoryError: out of memory"):
-        train(tmp_path, Insatiable(tmp_path / "mark", "plain"), 2, ParameterServer(servers=2, replicas=2), **LOCAL)
+        train(
+            tmp_path, AlwaysOutOfMemory(tmp_path / "mark", "plain"), 2, ParameterServer(servers=2, replicas=2), **LOCAL
+        )
     assert saved_steps(tmp_path / "run") == [4]
     weft.resume(tmp_path / "run", task=Regression())
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 # -- the disk
@@ -154,7 +156,7 @@ class FillAfter:
         self.disk, self.step = disk, step
 
     def on_plan(self, plan: Any) -> None: ...
-    def on_output(self, member: int, text: str) -> None: ...
+    def on_output(self, pid_of: int, text: str) -> None: ...
     def on_idle(self) -> None: ...
     def on_event(self, event: Event) -> None:
         if event.kind == "saved" and event.step == self.step:
@@ -169,7 +171,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield place
 
 
-class Held(Roomy):
+class WaitsForFullDisk(Roomy):
     """After the first checkpoint, waits until the observer has filled the disk."""
 
     def __init__(self, ballast: Path) -> None:
@@ -190,8 +192,8 @@ class Held(Roomy):
 @pytest.mark.multiprocess
 def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: Path, monkeypatch) -> None:
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
-    task = Held(disk / "ballast")
-    truth = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
+    task = WaitsForFullDisk(disk / "ballast")
+    expected = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2)
     with pytest.raises(weft.errors.CheckpointError) as caught:
         train(disk, task, 2, pattern, observer=FillAfter(disk, 4), **LOCAL)
@@ -201,13 +203,13 @@ def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: P
     (disk / "ballast").write_bytes(b"")
     weft.resume(disk / "run", task=task, keep=1)
     assert not list((disk / "run" / "checkpoints").glob(".*")), "what was half written is removed"
-    assert distance(final_parameters(disk / "run"), truth) <= EQUAL
+    assert distance(final_parameters(disk / "run"), expected) <= EQUAL
 
 
 # -- failures at critical moments
 
 
-class Evaluated(Regression):
+class KillsInEvaluation(Regression):
     """The first worker that starts evaluating kills itself, or ``server``. Servers do not evaluate."""
 
     def __init__(self, mark: Path, server: int | None = None) -> None:
@@ -215,17 +217,17 @@ class Evaluated(Regression):
         self.mark, self.server = mark, server
 
     def evaluate(self, model: nn.Module, batch: Any) -> Any:
-        if self.mark.exists() and first_to_come(self.mark.with_name("struck")):
-            os.kill(os.getpid() if self.server is None else member(self.mark.parent, self.server), signal.SIGKILL)
+        if self.mark.exists() and claim_marker(self.mark.with_name("struck")):
+            os.kill(os.getpid() if self.server is None else pid_of(self.mark.parent, self.server), signal.SIGKILL)
         return super().evaluate(model, batch)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if torch.is_grad_enabled() and (self.mark.parent / "run" / "events.jsonl").exists():
-            first_to_come(self.mark)  # the preflight evaluates, too
+            claim_marker(self.mark)  # the preflight evaluates, too
         return super().loss(model, batch)
 
 
-def member(folder: Path, number: int) -> int:
+def pid_of(folder: Path, number: int) -> int:
     """Wait until a worker or server has started, and return its PID."""
     until = time.monotonic() + WAIT_S
     while time.monotonic() < until:
@@ -238,21 +240,23 @@ def member(folder: Path, number: int) -> int:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("replicas", "server"), [(1, None), (2, 2)], ids=["worker", "leader"])
-def test_kill_during_an_evaluation(tmp_path: Path, truth: dict[str, Tensor], replicas: int, server: int | None) -> None:
+def test_kill_during_an_evaluation(
+    tmp_path: Path, expected: dict[str, Tensor], replicas: int, server: int | None
+) -> None:
     """Another process takes over, and the metrics equal those of an undisturbed run."""
     pattern = ParameterServer(servers=2, replicas=replicas)
     settings: dict[str, Any] = {"workers": 3, "steps": STEPS, "seed": 3, "dtype": "float64", "eval_every": 4} | LOCAL
-    calm = weft.run(Regression(), pattern, run_dir=tmp_path / "calm", **settings)
-    found = weft.run(Evaluated(tmp_path / "mark", server), pattern, run_dir=tmp_path / "run", **settings)
+    undisturbed = weft.run(Regression(), pattern, run_dir=tmp_path / "calm", **settings)
+    found = weft.run(KillsInEvaluation(tmp_path / "mark", server), pattern, run_dir=tmp_path / "run", **settings)
     assert (tmp_path / "struck").exists()
-    assert found.loss == pytest.approx(calm.loss, rel=1e-9)
+    assert found.loss == pytest.approx(undisturbed.loss, rel=1e-9)
     metrics = [[(e.step, e.values["loss"]) for e in events_of(tmp_path / name, "eval")] for name in ("calm", "run")]
     assert [step for step, _ in metrics[1]] == [4, 8, 12]
     assert metrics[1] == [(step, pytest.approx(loss, rel=1e-9)) for step, loss in metrics[0]]
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-class AtSave(Regression):
+class FaultAtSave(Regression):
     """Kills a process or stops the run when a server first collects its state for a checkpoint."""
 
     def __init__(self, folder: Path, what: str, number: int = -1) -> None:
@@ -260,70 +264,70 @@ class AtSave(Regression):
         self.folder, self.what, self.number = folder, what, number
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
-        return Striking(optimizer, total_steps, self)
+        return FaultInjectingSchedule(optimizer, total_steps, self)
 
-    def strike(self) -> None:
-        if (self.folder / "run" / "events.jsonl").exists() and first_to_come(self.folder / "struck"):
+    def inject_fault(self) -> None:
+        if (self.folder / "run" / "events.jsonl").exists() and claim_marker(self.folder / "struck"):
             if self.what == "stop":
                 os.kill(int((self.folder / "launcher").read_text()), signal.SIGINT)
                 time.sleep(1.0)  # until the stop request reaches this process
             else:
-                os.kill(member(self.folder, self.number), signal.SIGKILL)
+                os.kill(pid_of(self.folder, self.number), signal.SIGKILL)
                 time.sleep(0.3)
 
 
-class Striking(torch.optim.lr_scheduler.CosineAnnealingLR):
-    def __init__(self, optimizer: torch.optim.Optimizer, total_steps: int, task: AtSave) -> None:
+class FaultInjectingSchedule(torch.optim.lr_scheduler.CosineAnnealingLR):
+    def __init__(self, optimizer: torch.optim.Optimizer, total_steps: int, task: FaultAtSave) -> None:
         super().__init__(optimizer, total_steps)
         self.task = task
 
     def state_dict(self) -> dict[str, Any]:
-        self.task.strike()
+        self.task.inject_fault()
         return {name: value for name, value in super().state_dict().items() if name != "task"}
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("replicas", "who"), [(1, 0), (2, 2)], ids=["worker", "leader"])
-def test_kill_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int, who: int) -> None:
-    task, pattern = AtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
-    assert distance(train(tmp_path, task, 2, pattern, **LOCAL), truth) <= EQUAL
+def test_kill_during_a_save(tmp_path: Path, expected: dict[str, Tensor], replicas: int, who: int) -> None:
+    task, pattern = FaultAtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
+    assert distance(train(tmp_path, task, 2, pattern, **LOCAL), expected) <= EQUAL
     assert (tmp_path / "struck").exists()
     assert {e.step for e in events_of(tmp_path / "run", "saved")} >= {4, 8, 12}  # replacing a worker saves too
     assert saved_steps(tmp_path / "run")[-1] == STEPS
 
 
 @pytest.mark.multiprocess
-def test_stop_during_a_save(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_stop_during_a_save(tmp_path: Path, expected: dict[str, Tensor]) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
-    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=1)
+    task, pattern = FaultAtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=1)
     with pytest.raises(weft.Interrupted, match="weft resume"):
         train(tmp_path, task, 2, pattern, **LOCAL)
     (stopped,) = events_of(tmp_path / "run", "stopped")
     assert stopped.step in (4, 5)
     assert saved_steps(tmp_path / "run")[-1] == stopped.step
     weft.resume(tmp_path / "run", task=task)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 def test_stop_during_the_final_save_lets_the_run_finish(tmp_path: Path) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
-    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=2)
+    task, pattern = FaultAtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=2)
     train(tmp_path, task, 2, pattern, **LOCAL | {"save_every": 0})
     assert (tmp_path / "struck").exists()
     assert (tmp_path / "run" / "result.json").exists()
 
 
 @pytest.mark.multiprocess
-def test_frozen_unreplicated_server_is_named_and_the_run_resumes(tmp_path: Path, truth: dict[str, Tensor]) -> None:
+def test_frozen_unreplicated_server_is_named_and_the_run_resumes(tmp_path: Path, expected: dict[str, Tensor]) -> None:
     settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=3, step=6)]}
     with pytest.raises(MemberFailed, match="Server 3 failed.*(no heartbeat|stopped)"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), **settings)
     weft.resume(tmp_path / "run", task=Regression())
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-class Idler(Regression):
+class FreezesIdleWorker(Regression):
     """In its second step, worker 0 waits until worker 1 is idle, and then freezes it."""
 
     def __init__(self, folder: Path) -> None:
@@ -332,8 +336,8 @@ class Idler(Regression):
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if torch.is_grad_enabled() and (self.folder / "run" / "events.jsonl").exists():
-            zero, one = member(self.folder, 0), member(self.folder, 1)
-            if os.getpid() == zero and (self.folder / "second").exists() and first_to_come(self.folder / "struck"):
+            zero, one = pid_of(self.folder, 0), pid_of(self.folder, 1)
+            if os.getpid() == zero and (self.folder / "second").exists() and claim_marker(self.folder / "struck"):
                 time.sleep(0.5)
                 os.kill(one, signal.SIGSTOP)
             elif os.getpid() == zero:
@@ -343,12 +347,12 @@ class Idler(Regression):
 
 @pytest.mark.multiprocess
 def test_training_continues_without_a_worker_frozen_while_idle(tmp_path: Path) -> None:
-    class Steady(Idler, Constant):
+    class Steady(FreezesIdleWorker, Constant):
         pass
 
-    truth = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"deadline_s": 2.0}
-    assert distance(train(tmp_path, Steady(tmp_path), 2, ParameterServer(), **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Steady(tmp_path), 2, ParameterServer(), **settings), expected) <= EQUAL
     assert (tmp_path / "struck").exists()
 
 
@@ -392,7 +396,7 @@ def test_running_buffers_survive_resuming_as_allreduce_and_back(tmp_path: Path) 
 # -- partial pushes
 
 
-class Halfway(Constant):
+class PartialPush(Constant):
     """The first worker to reach its third local batch dies before or during its push to the second server."""
 
     def __init__(self, mark: Path, within: bool, width: int = 16) -> None:
@@ -404,7 +408,7 @@ class Halfway(Constant):
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         self.calls += model.training  # the preflight also calls the loss in eval mode
-        if self.calls == 3 and first_to_come(self.mark):
+        if self.calls == 3 and claim_marker(self.mark):
             send = worker.ServerConnection.send
 
             def dying(connection: worker.ServerConnection, server: int, message: Any, payload: Any = ()) -> Any:
@@ -427,23 +431,23 @@ class Halfway(Constant):
 )
 def test_kill_between_pushes_leaves_no_partial_update(tmp_path: Path, link: str, options: dict[str, Any]) -> None:
     """Gradients depend only on the examples, so a lost or repeated push to either server changes the result."""
-    task = Halfway(tmp_path / "mark", within=False)
-    truth = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
+    task = PartialPush(tmp_path / "mark", within=False)
+    expected = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, task, 3, ParameterServer(servers=2, **options), link=link, **LOCAL)
     assert (tmp_path / "mark").exists()
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
 def test_kill_during_a_push_leaves_no_partial_update(tmp_path: Path) -> None:
     """Each push has 16 MB, of which only a part arrives."""
-    task = Halfway(tmp_path / "mark", within=True, width=500_000)
+    task = PartialPush(tmp_path / "mark", within=True, width=500_000)
     (spared := tmp_path / "spared").touch()  # an existing marker disables the kill in this process
-    truth = train_plainly(Halfway(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
+    expected = train_plainly(PartialPush(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
     pattern, settings = (
         ParameterServer(servers=2, staleness=0, correction="none"),
         LOCAL | {"steps": 4, "save_every": 0},
     )
     found = train(tmp_path, task, 2, pattern, link="tcp", **settings)
     assert (tmp_path / "mark").exists()
-    assert distance(found, truth) <= EQUAL
+    assert distance(found, expected) <= EQUAL

@@ -635,12 +635,12 @@ class JoinsOnce(Silent):
 
 
 @pytest.mark.multiprocess
-def test_the_settings_for_joining_take_effect(tmp_path: Path, helpers: ThreadPoolExecutor) -> None:
+def test_the_settings_for_joining_take_effect(tmp_path: Path, thread_pool: ThreadPoolExecutor) -> None:
     """The run waits for a second worker, which connects to the given address and speaks TLS with the given key."""
     address = f"127.0.0.1:{free_port(tmp_path)}"
     key = tmp_path / "key"
     make_key(key)
-    observer = JoinsOnce(helpers, address, str(key))
+    observer = JoinsOnce(thread_pool, address, str(key))
     settings = {"workers": 1, "min_workers": 2, "max_workers": 2, "join_at": address, "key": str(key)}
     weft.run(Regression(), "ps", **settings, steps=6, run_dir=tmp_path / "run", observer=observer)
     assert observer.stay.result(60).ended

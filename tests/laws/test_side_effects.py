@@ -21,7 +21,7 @@ pytestmark = pytest.mark.full
 EQUAL = 1e-9
 
 
-def off(task: weft.Task, pattern: str, path: Path, **options: Any) -> float:
+def distance_to_reference(task: weft.Task, pattern: str, path: Path, **options: Any) -> float:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 4, "batch": 24, "workers": 2, "run_dir": path}
     weft.run(task, pattern, "local" if pattern == "pipeline" else "inprocess", pattern_options=options, **settings)
     return distance(final_parameters(path), train_plainly(task, steps=4, batch=24))
@@ -45,7 +45,7 @@ class Spectral(Regression):
 )
 def test_warns_about_buffers_updated_per_microbatch(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="weight_u.*once per micro-batch"):
-        off(Spectral(), pattern, tmp_path, **options)
+        distance_to_reference(Spectral(), pattern, tmp_path, **options)
 
 
 class WithTeacher(nn.Module):
@@ -60,22 +60,22 @@ class WithTeacher(nn.Module):
         return self.student(x) - 0.3 * self.teacher(x)
 
 
-class Taught(Regression):
+class MeanTeacher(Regression):
     def model(self) -> nn.Module:
         return WithTeacher()
 
 
 def test_tensor_parallelism_rejects_assignment_to_data() -> None:
     with pytest.raises(Incompatible, match=r"assigns to the \.data"):
-        prepare(Taught(), weft.Tensor(), workers=2)
+        prepare(MeanTeacher(), weft.Tensor(), workers=2)
 
 
 def test_batch_independent_writes_do_not_warn(tmp_path: Path) -> None:
     with warnings.catch_warnings(action="error", category=UserWarning):
-        assert off(Taught(), "allreduce", tmp_path) < EQUAL
+        assert distance_to_reference(MeanTeacher(), "allreduce", tmp_path) < EQUAL
 
 
-class Centre(nn.Module):
+class Center(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.mean, self.is_set = nn.Parameter(torch.zeros(8)), False
@@ -87,15 +87,15 @@ class Centre(nn.Module):
         return x - self.mean
 
 
-class Centred(Regression):
+class Centered(Regression):
     def model(self) -> nn.Module:
-        return layers(Centre())
+        return layers(Center())
 
 
 @pytest.mark.unit
 def test_warns_about_data_dependent_initialization(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match=r"'2\.mean' from the examples"), pytest.raises(MemberFailed):
-        off(Centred(), "allreduce", tmp_path)
+        distance_to_reference(Centered(), "allreduce", tmp_path)
 
 
 class SparseMomentum(Regression):
@@ -107,4 +107,4 @@ class SparseMomentum(Regression):
 
 
 def test_an_optimizer_may_keep_sparse_state(tmp_path: Path) -> None:
-    assert off(SparseMomentum(), "allreduce", tmp_path) < EQUAL
+    assert distance_to_reference(SparseMomentum(), "allreduce", tmp_path) < EQUAL

@@ -99,7 +99,7 @@ def test_a_resume_keeps_the_microbatches(
     """Dropout masks are keyed by micro-batch, so another number would change the result."""
     monkeypatch.setattr(GRAIN, grain)
     pattern, run = weft.Pipeline(schedule="1f1b"), tmp_path / "run"
-    truth = train(tmp_path / "truth", Dropped(), pattern, 2)
+    expected = train(tmp_path / "truth", Dropped(), pattern, 2)
     with pytest.raises(MemberFailed):
         train(run, Dropped(), pattern, 2, save_every=2, faults=[kill(rank=1, step=4)])
     config = json.loads((run / "config.json").read_text())
@@ -107,7 +107,7 @@ def test_a_resume_keeps_the_microbatches(
     (run / "config.json").write_text(json.dumps(config | stored))
     monkeypatch.setattr(GRAIN, GRAIN_BYTES)
     weft.resume(run, task=Dropped())
-    assert distance(final_parameters(run), truth) == 0
+    assert distance(final_parameters(run), expected) == 0
 
 
 class FedBack(Regression):
@@ -117,5 +117,5 @@ class FedBack(Regression):
 
 
 def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path) -> None:
-    truth = train_plainly(FedBack(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), truth) <= 1e-9
+    expected = train_plainly(FedBack(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), expected) <= 1e-9

@@ -62,8 +62,8 @@ def test_layerwise_optimizer_sees_full_parameters_before_and_after_resume(tmp_pa
     with pytest.raises(MemberFailed):
         train(tmp_path / "run", ByNorm(), pattern, workers, save_every=2, faults=[kill(rank=1, step=4)])
     weft.resume(tmp_path / "run", task=ByNorm())
-    truth = train_plainly(ByNorm(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    expected = train_plainly(ByNorm(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -78,9 +78,9 @@ def test_bf16_is_within_tolerance(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 def test_dropout_equals_data_parallelism(tmp_path: Path) -> None:
     """Data-parallel ranks sample different masks. Tensor-parallel ranks sample one mask and each use their slice."""
-    truth = train(tmp_path / "plain", Dropped(), weft.AllReduce(), 2)
-    assert distance(train(tmp_path / "run", Dropped(), Mesh(data=2, tensor=2), 4), truth) <= EQUAL
-    assert distance(train_plainly(Wide(), steps=STEPS, batch=24, run_seed=3), truth) > 1e-3
+    expected = train(tmp_path / "plain", Dropped(), weft.AllReduce(), 2)
+    assert distance(train(tmp_path / "run", Dropped(), Mesh(data=2, tensor=2), 4), expected) <= EQUAL
+    assert distance(train_plainly(Wide(), steps=STEPS, batch=24, run_seed=3), expected) > 1e-3
 
 
 @pytest.mark.multiprocess
@@ -105,7 +105,7 @@ def test_error_names_the_frozen_worker_and_not_those_waiting(tmp_path: Path, lay
 
 
 @pytest.mark.parametrize(
-    ("settings", "kind", "says"),
+    ("settings", "kind", "message"),
     [
         (
             {"pattern": Sharded(replicas=2)},
@@ -116,7 +116,7 @@ def test_error_names_the_frozen_worker_and_not_those_waiting(tmp_path: Path, lay
     ],
 )
 def test_incompatible_settings_are_rejected(
-    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str
+    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], message: str
 ) -> None:
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         weft.run(Regression(), workers=3, run_dir=tmp_path / "run", **{"pattern": Sharded()} | settings)

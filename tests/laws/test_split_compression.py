@@ -100,7 +100,7 @@ def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) ->
 # -- replicated parameters
 
 
-class Telling(Broad):
+class LogsReplicatedWeight(Broad):
     """Prints the sum of a replicated weight that is large enough to compress."""
 
     def model(self) -> nn.Module:
@@ -115,11 +115,11 @@ class Telling(Broad):
 
 @pytest.mark.multiprocess
 def test_replicated_parameters_stay_equal_on_all_workers(tmp_path: Path) -> None:
-    train(tmp_path / "run", Telling(), compressed("data x tensor", "topk:0.05"), 4, steps=12)
+    train(tmp_path / "run", LogsReplicatedWeight(), compressed("data x tensor", "topk:0.05"), 4, steps=12)
     logs = [(tmp_path / "run" / "logs" / f"worker-{k}.log").read_text().splitlines() for k in range(4)]
-    told = [[line for line in log if line.startswith("whole:")] for log in logs]
-    assert len(set(told[0])) >= 12
-    assert all(lines[-12:] == told[0][-12:] for lines in told)
+    logged = [[line for line in log if line.startswith("whole:")] for log in logs]
+    assert len(set(logged[0])) >= 12
+    assert all(lines[-12:] == logged[0][-12:] for lines in logged)
 
 
 def test_duplicated_parameters_are_sent_uncompressed() -> None:
@@ -143,7 +143,7 @@ def test_duplicated_parameters_are_sent_uncompressed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "options", "kind", "says"),
+    ("pattern", "options", "kind", "message"),
     [
         (
             "mesh",
@@ -165,8 +165,8 @@ def test_duplicated_parameters_are_sent_uncompressed() -> None:
     ],
 )
 def test_unsupported_or_ineffective_compression_is_rejected(
-    tmp_path: Path, pattern: str, options: dict[str, Any], kind: type[WeftError], says: str
+    tmp_path: Path, pattern: str, options: dict[str, Any], kind: type[WeftError], message: str
 ) -> None:
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         weft.run(Broad(), pattern, "local", pattern_options=options, workers=2, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists()

@@ -22,7 +22,7 @@ from weft.patterns.base import Pattern
 
 pytestmark = pytest.mark.full
 
-GIVEN = {"workers": 2, "batch": 16, "steps": 6, "dtype": "float64", "seed": 5, "cluster": "inprocess"}
+SETTINGS = {"workers": 2, "batch": 16, "steps": 6, "dtype": "float64", "seed": 5, "cluster": "inprocess"}
 
 
 class Langevin(torch.optim.SGD):
@@ -74,7 +74,7 @@ class Task(weft.Task):
 
 
 def train(path: Path, rate: str, pattern: Pattern, **more: Any) -> dict[str, Tensor]:
-    weft.run(Task(rate), pattern=pattern, run_dir=path, **GIVEN | more)
+    weft.run(Task(rate), pattern=pattern, run_dir=path, **SETTINGS | more)
     return final_parameters(path)
 
 
@@ -126,7 +126,7 @@ def test_warns_when_replicas_diverge_later(tmp_path: Path) -> None:
         train(tmp_path, "loss, later", AllReduce(), steps=20)
 
 
-class Falls(Task):
+class HalvesLearningRate(Task):
     """Halves the learning rate inside ``loss`` whenever the loss has not improved."""
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -145,7 +145,12 @@ class Falls(Task):
 @pytest.mark.parametrize("pattern", [AllReduce(shared_step="on"), Sharded()], ids=lambda p: p.name)
 def test_warns_about_diverging_learning_rates_without_replicas_to_compare(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.warns(UserWarning, match="the workers' learning rates.* differ"):
-        weft.run(Falls(), pattern=pattern, run_dir=tmp_path, **GIVEN | {"steps": 40, "batch": 6, "cluster": "local"})
+        weft.run(
+            HalvesLearningRate(),
+            pattern=pattern,
+            run_dir=tmp_path,
+            **SETTINGS | {"steps": 40, "batch": 6, "cluster": "local"},
+        )
 
 
 class Backward(Task):
@@ -162,8 +167,8 @@ class Backward(Task):
 
 def test_loss_that_calls_backward_requires_a_single_worker(tmp_path: Path) -> None:
     with pytest.raises(WeftError, match=r"Backward.loss calls backward\(\) itself"):
-        weft.run(Backward(), run_dir=tmp_path / "two", **GIVEN)
-    assert weft.run(Backward(), run_dir=tmp_path / "one", **GIVEN | {"workers": 1})
+        weft.run(Backward(), run_dir=tmp_path / "two", **SETTINGS)
+    assert weft.run(Backward(), run_dir=tmp_path / "one", **SETTINGS | {"workers": 1})
 
 
 @pytest.mark.multiprocess

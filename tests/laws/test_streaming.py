@@ -42,7 +42,7 @@ def seeded(value: int) -> torch.Tensor:
     return host_rng_state()
 
 
-class Notes:
+class WorkerLogs:
     """The logs that a run's workers wrote in each attempt."""
 
     def __init__(self, run_dir: Path, notebook: Path) -> None:
@@ -82,7 +82,7 @@ def job(tmp_path: Path, data: str, **options: Any) -> dict[str, Any]:
     }
 
 
-def run_through_kills(tmp_path: Path, data: str, **options: Any) -> Notes:
+def run_through_kills(tmp_path: Path, data: str, **options: Any) -> WorkerLogs:
     """50 steps: 3 workers, one killed at step 31; then 2, one killed at step 40; then 4."""
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed, match="killed by SIGKILL"):
@@ -92,10 +92,10 @@ def run_through_kills(tmp_path: Path, data: str, **options: Any) -> Notes:
     assert weft.resume(run_dir, workers=4).steps == 50
     resumed = [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"]
     assert resumed == [28, 35]
-    return Notes(run_dir, tmp_path / "notes")
+    return WorkerLogs(run_dir, tmp_path / "notes")
 
 
-def assert_each_once(notes: Notes) -> None:
+def assert_each_once(notes: WorkerLogs) -> None:
     assert sorted(notes.draws) == list(range(50))
     first, second, third = notes.epochs()
     assert sorted(first) == sorted(second) == list(range(203))
@@ -115,7 +115,7 @@ def test_each_stream_example_is_used_once_per_epoch_across_kills_and_resizes(tmp
     assert_each_once(notes)
     (tmp_path / "alone").mkdir()
     weft.run(**job(tmp_path / "alone", "shuffled"), workers=1, steps=50)
-    alone = Notes(tmp_path / "alone" / "run", tmp_path / "alone" / "notes").draws
+    alone = WorkerLogs(tmp_path / "alone" / "run", tmp_path / "alone" / "notes").draws
     together = {step: {0: [i for rank in sorted(draw) for i in draw[rank]]} for step, draw in notes.draws.items()}
     assert together == alone, "global batches do not depend on the world"
 
@@ -135,7 +135,7 @@ def test_restart_with_the_same_world_size_is_bit_exact(tmp_path: Path, data: str
     files = write_shards(tmp_path / "data", SIZES, "npy")
     results = []
     for name, faults in [("undisturbed", []), ("restarted", [raise_error(rank=1, step=25)])]:
-        task = Given(shards_of(files) if data == "npy" else STREAMS[data](sum(SIZES)))
+        task = WithData(shards_of(files) if data == "npy" else STREAMS[data](sum(SIZES)))
         weft.run(task, **IN_THREADS, restarts=len(faults), faults=faults, run_dir=tmp_path / name)
         results.append(final_parameters(tmp_path / name))
     assert [event.values["from_step"] for event in events_of(tmp_path / "restarted", "restarted")] == [23]
@@ -146,7 +146,7 @@ def test_restart_with_the_same_world_size_is_bit_exact(tmp_path: Path, data: str
 def test_a_worker_opens_only_its_own_files(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "csv")
     weft.run(**job(tmp_path, data, buffer_mb=16 * 60 / (1 << 20)), workers=3)
-    (opened,) = Notes(tmp_path / "run", tmp_path / "notes").opened
+    (opened,) = WorkerLogs(tmp_path / "run", tmp_path / "notes").opened
     assert sorted(opened) == [0, 1, 2]
     assert sorted(file for files in opened.values() for file in files) == [f"s00{k}.csv" for k in range(8)]
 
@@ -155,22 +155,24 @@ def test_a_worker_opens_only_its_own_files(tmp_path: Path) -> None:
 def test_resume_names_a_changed_or_missing_file(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
     with pytest.raises(MemberFailed):
-        weft.run(Given(shards_of(data)), **IN_THREADS, faults=[raise_error(rank=1, step=25)], run_dir=tmp_path / "run")
+        weft.run(
+            WithData(shards_of(data)), **IN_THREADS, faults=[raise_error(rank=1, step=25)], run_dir=tmp_path / "run"
+        )
     path = tmp_path / "data" / "s003.npy"
     kept = path.rename(tmp_path / "kept")
     with pytest.raises(DataError, match=r"s003.npy no longer exists"):
-        weft.resume(tmp_path / "run", task=Given(shards_of(data)))
+        weft.resume(tmp_path / "run", task=WithData(shards_of(data)))
     path.write_bytes(kept.read_bytes())
     with pytest.raises(DataError, match=r"s003.npy has changed .*modification time differs"):
-        weft.resume(tmp_path / "run", task=Given(shards_of(data)))
+        weft.resume(tmp_path / "run", task=WithData(shards_of(data)))
     kept.rename(path)
-    assert weft.resume(tmp_path / "run", task=Given(shards_of(data))).steps == 27
+    assert weft.resume(tmp_path / "run", task=WithData(shards_of(data))).steps == 27
 
 
 def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
 
-    class Meddle:
+    class ModifiesFile:
         def on_plan(self, plan: Any) -> None:
             with (tmp_path / "data" / "s003.npy").open("ab") as file:
                 file.write(b"x")
@@ -180,13 +182,13 @@ def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
         def on_idle(self) -> None: ...
 
     with pytest.raises(MemberFailed, match=r"DataError: .*s003.npy has changed"):
-        weft.run(Given(shards_of(data)), **IN_THREADS, observer=Meddle(), run_dir=tmp_path / "run")
+        weft.run(WithData(shards_of(data)), **IN_THREADS, observer=ModifiesFile(), run_dir=tmp_path / "run")
 
 
 def test_differently_seeded_ranks_see_the_same_shuffled_stream() -> None:
     """The stream shuffles with torch's global generator. Each rank's own random state must stay unchanged."""
     feeds = [
-        StreamFeed(Shuffled(30), 8, rank, 3, 0, BatchLoader(None, Given(None), CPU, Casting())) for rank in range(3)
+        StreamFeed(Shuffled(30), 8, rank, 3, 0, BatchLoader(None, WithData(None), CPU, Casting())) for rank in range(3)
     ]
     states = [seeded(100 + rank) for rank in range(3)]
     drawn: list[int] = []
@@ -213,7 +215,7 @@ def test_stream_feed_covers_each_epoch_once_across_any_stops_and_resizes(
     saved: tuple[Any, Any] | None = None
     for world, steps in [*legs, (2, n)]:
         feeds = [
-            StreamFeed(stream(n), batch, r, world, 0, BatchLoader(None, Given(None), CPU, Casting()))
+            StreamFeed(stream(n), batch, r, world, 0, BatchLoader(None, WithData(None), CPU, Casting()))
             for r in range(world)
         ]
         if saved is not None:
@@ -237,7 +239,7 @@ def test_stream_feed_covers_each_epoch_once_across_any_stops_and_resizes(
 # -- evaluation
 
 
-class Held(Regression):
+class ValidatesOnAllRows(Regression):
     """Validates on all training rows, either from shards or from memory."""
 
     def __init__(self, folder: str, streams: bool) -> None:
@@ -266,7 +268,7 @@ def test_all_validation_shards_are_evaluated(tmp_path: Path) -> None:
         np.save(tmp_path / f"{k}.npy", rng.normal(size=(20 + 7 * k, 7)))
     losses = [
         weft.run(
-            Held(str(tmp_path), streams),
+            ValidatesOnAllRows(str(tmp_path), streams),
             cluster="inprocess",
             workers=2,
             steps=2,
@@ -281,7 +283,7 @@ def test_all_validation_shards_are_evaluated(tmp_path: Path) -> None:
 # -- invalid data, rejected before any worker starts if possible
 
 
-class Given(Watched):
+class WithData(Watched):
     def __init__(self, train: Any, held_out: Any = None, **wrong: Any) -> None:
         super().__init__("", "")
         self.pair = (train, TensorDataset(torch.arange(20)) if held_out is None else held_out)
@@ -294,7 +296,7 @@ class Given(Watched):
         pass
 
 
-def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path, **settings: Any) -> None:
+def assert_rejected(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path, **settings: Any) -> None:
     with pytest.raises(kind) as caught:
         weft.run(task, cluster="inprocess", run_dir=tmp_path / "run", **settings)
     for word in words:
@@ -325,7 +327,7 @@ def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path,
 def test_invalid_streams_are_rejected(
     tmp_path: Path, stream: Any, settings: dict[str, Any], kind: type[Exception], words: list[str]
 ) -> None:
-    refused(kind, *words, task=Given(stream), tmp_path=tmp_path, **settings)
+    assert_rejected(kind, *words, task=WithData(stream), tmp_path=tmp_path, **settings)
 
 
 class Waning(Counting):
@@ -336,7 +338,7 @@ class Waning(Counting):
 
 def test_stream_that_shrinks_in_the_second_epoch_fails(tmp_path: Path) -> None:
     words = ["Waning ended after", "in epoch 2", "of the expected"]
-    refused(MemberFailed, *words, task=Given(Waning(100)), tmp_path=tmp_path, steps=40)
+    assert_rejected(MemberFailed, *words, task=WithData(Waning(100)), tmp_path=tmp_path, steps=40)
 
 
 class Growing(Counting):
@@ -346,19 +348,24 @@ class Growing(Counting):
 
 
 def test_stream_that_grows_in_the_second_epoch_fails(tmp_path: Path) -> None:
-    refused(
-        MemberFailed, "Growing yielded more than", "in epoch 2", task=Given(Growing(100)), tmp_path=tmp_path, steps=40
+    assert_rejected(
+        MemberFailed,
+        "Growing yielded more than",
+        "in epoch 2",
+        task=WithData(Growing(100)),
+        tmp_path=tmp_path,
+        steps=40,
     )
 
 
 def test_validation_set_cannot_be_a_stream(tmp_path: Path) -> None:
-    refused(
+    assert_rejected(
         TaskError,
         "validation",
         "Counting",
         "map-style",
         "Shards",
-        task=Given(Counting(50), Counting(9)),
+        task=WithData(Counting(50), Counting(9)),
         tmp_path=tmp_path,
     )
 
@@ -368,17 +375,17 @@ def test_invalid_shards_are_rejected(tmp_path: Path) -> None:
         folder = tmp_path / f"data{len(list(tmp_path.iterdir()))}"
         return Shards(write_shards(folder, sizes, "npy"), **settings)
 
-    def no(kind: type[Exception], *words: str, task: weft.Task, **settings: Any) -> None:
-        refused(kind, *words, task=task, tmp_path=tmp_path, **settings)
+    def rejects(kind: type[Exception], *words: str, task: weft.Task, **settings: Any) -> None:
+        assert_rejected(kind, *words, task=task, tmp_path=tmp_path, **settings)
 
-    no(DataError, "3 workers", "2 shards", "split=2", task=Given(shards([20, 20])), workers=3)
-    no(ConfigError, "Batch size 50", "40 examples", task=Given(shards([20, 20])), batch=50)
-    no(Incompatible, "'by-key'", "Shards dataset", task=Given(shards([20, 20])), partition="by-key")
-    no(DataError, "contains no records", task=Given(shards([0])))
-    both = Given(shards([20], batch_transform=torch.tensor), collate=torch.stack)
-    no(TaskError, "collate", "batch_transform", task=both)
-    no(DataError, "No file matches", task=Given(Shards(tmp_path / "*.npy")))
-    no(DataError, "contains no records", task=Given(shards([20]), shards([0])))
+    rejects(DataError, "3 workers", "2 shards", "split=2", task=WithData(shards([20, 20])), workers=3)
+    rejects(ConfigError, "Batch size 50", "40 examples", task=WithData(shards([20, 20])), batch=50)
+    rejects(Incompatible, "'by-key'", "Shards dataset", task=WithData(shards([20, 20])), partition="by-key")
+    rejects(DataError, "contains no records", task=WithData(shards([0])))
+    both = WithData(shards([20], batch_transform=torch.tensor), collate=torch.stack)
+    rejects(TaskError, "collate", "batch_transform", task=both)
+    rejects(DataError, "No file matches", task=WithData(Shards(tmp_path / "*.npy")))
+    rejects(DataError, "contains no records", task=WithData(shards([20]), shards([0])))
 
 
 # -- records to batches
@@ -388,12 +395,12 @@ def test_invalid_shards_are_rejected(tmp_path: Path) -> None:
 def test_collate_transform_and_batch_transform_are_equivalent(tmp_path: Path, how: str) -> None:
     data = write_shards(tmp_path / "data", [30, 25], "npy")
     ways: dict[str, Any] = {
-        "neither": Given(
-            Shards(data), loss=lambda m, b: Watched.loss(Given(None), m, b if isinstance(b, list) else b[:, 0])
+        "neither": WithData(
+            Shards(data), loss=lambda m, b: Watched.loss(WithData(None), m, b if isinstance(b, list) else b[:, 0])
         ),
-        "transform": Given(Shards(data, transform=lambda row: int(row[0]))),
-        "batch_transform": Given(Shards(data, batch_transform=lambda rows: rows[:, 0])),
-        "collate": Given(Shards(data), collate=lambda rows: torch.tensor([int(row[0]) for row in rows])),
+        "transform": WithData(Shards(data, transform=lambda row: int(row[0]))),
+        "batch_transform": WithData(Shards(data, batch_transform=lambda rows: rows[:, 0])),
+        "collate": WithData(Shards(data), collate=lambda rows: torch.tensor([int(row[0]) for row in rows])),
     }
     losses = [
         weft.run(task, cluster="inprocess", steps=8, workers=2, run_dir=tmp_path / name).train_loss
@@ -414,8 +421,10 @@ def test_plan_shows_unequal_local_batches(tmp_path: Path) -> None:
         def on_idle(self) -> None: ...
 
     data = Shards(write_shards(tmp_path / "data", [75, 25], "npy"), batch_transform=lambda rows: rows[:, 0])
-    weft.run(Given(data), cluster="inprocess", workers=2, steps=2, batch=20, run_dir=tmp_path / "r1", observer=Keep())
-    weft.run(Given(Counting(90)), cluster="inprocess", workers=2, steps=2, run_dir=tmp_path / "r2", observer=Keep())
+    weft.run(
+        WithData(data), cluster="inprocess", workers=2, steps=2, batch=20, run_dir=tmp_path / "r1", observer=Keep()
+    )
+    weft.run(WithData(Counting(90)), cluster="inprocess", workers=2, steps=2, run_dir=tmp_path / "r2", observer=Keep())
     assert [m.examples_per_step for m in plans[0].members] == [15, 5]
     assert plans[0].train_examples == 100
     assert plans[0].members[0].memory["data"] == sum(f.stat().st_size for f in (tmp_path / "data").iterdir())

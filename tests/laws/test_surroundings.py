@@ -50,7 +50,7 @@ class Words(weft.Task):
 
 
 @pytest.fixture(scope="module")
-def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def task_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the task, a finished run, and a run that failed after the checkpoint of step 4."""
     folder = tmp_path_factory.mktemp("begun")
     (folder / "task.py").write_text(TASK)
@@ -68,17 +68,19 @@ def run(pattern: Pattern, workers: int, run_dir: Path, **settings: Any) -> None:
     weft.run("task.py:Words", pattern, workers=workers, run_dir=run_dir, **JOB, **settings)
 
 
-def test_resume_uses_the_original_data(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_uses_the_original_data(task_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(begun / "broken", "run")
+    shutil.copytree(task_folder / "broken", "run")
     weft.resume("run", pattern=Sharded(), workers=2)
-    assert distance(final_parameters(Path("run")), final_parameters(begun / "whole")) <= EQUAL
+    assert distance(final_parameters(Path("run")), final_parameters(task_folder / "whole")) <= EQUAL
 
 
-def test_clients_get_the_same_data_after_a_resume(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_get_the_same_data_after_a_resume(
+    task_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pattern = Federated(rounds=4, clients=4)
     with monkeypatch.context() as patch:
-        patch.chdir(begun)
+        patch.chdir(task_folder)
         patch.setenv(HASH_SEED, "7")
         run(pattern, 2, tmp_path / "whole", save_every=1)
         with pytest.raises(weft.MemberFailed):

@@ -145,7 +145,7 @@ PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {
 CHANGES = ("average", "teacher", "teacher assigned", "teacher replaced", "clamp")
 CASES = (*CHANGES, "restore", "frozen", "assigning step", "flat memory", "teacher by a hook", "rate")
 #: The cases that each pattern rejects because workers lack the parameters to write to, and the expected message.
-REFUSED = {
+REJECTED = {
     "localsgd": (("teacher by a hook",), "also writes to"),
     "gossip": (("teacher by a hook",), "also writes to"),
     "federated": (("teacher by a hook", "rate"), "also writes to|sets 'lr' of the optimizer"),
@@ -192,7 +192,7 @@ def test_equals_one_process(tmp_path: Path, name: str, kept: str) -> None:
 
 
 @pytest.mark.unit
-@pytest.mark.parametrize(("name", "kept"), [(name, kept) for name, (cases, _) in REFUSED.items() for kept in cases])
+@pytest.mark.parametrize(("name", "kept"), [(name, kept) for name, (cases, _) in REJECTED.items() for kept in cases])
 def test_is_rejected_before_training(name: str, kept: str) -> None:
-    with pytest.raises(WeftError, match=REFUSED[name][1]):
+    with pytest.raises(WeftError, match=REJECTED[name][1]):
         prepare(Task(kept), PATTERNS[name][0], workers=2)

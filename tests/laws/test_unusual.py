@@ -43,7 +43,7 @@ class Stacked(Regression):
         return Stack()
 
 
-class Declared(Regression):
+class OutOfOrder(Regression):
     """The layers are not in a container, and are registered in a different order than they run."""
 
     def model(self) -> nn.Module:
@@ -80,7 +80,7 @@ class Mixture(Stacked):
         return Stack(Experts)
 
 
-class Twins(Regression):
+class TiedBlocks(Regression):
     """Two blocks share a weight, and the learning rate is a tensor."""
 
     def model(self) -> nn.Module:
@@ -111,7 +111,7 @@ class Positions(Regression):
         return Net()
 
 
-class Labelled(weft.Task):
+class ManyClasses(weft.Task):
     """Has enough classes for the head to be sharded. ``kind`` selects the loss."""
 
     defaults = weft.Defaults(batch=24, steps=6, epochs=None)
@@ -158,13 +158,13 @@ class OtherFields(Regression):
 T2 = (weft.Tensor(), 2)
 UNUSUAL: dict[str, tuple[weft.Task, tuple[Pattern, int], dict[str, Any]]] = {
     "experts, sharded": (Mixture(), (Sharded(), 2), {}),
-    "one weight in two blocks, tensor": (Twins(), T2, {"save_every": 3}),
-    "an entropy, tensor": (Labelled("entropy"), T2, {}),
-    "squares of many, tensor": (Labelled("squares"), T2, {}),
+    "one weight in two blocks, tensor": (TiedBlocks(), T2, {"save_every": 3}),
+    "an entropy, tensor": (ManyClasses("entropy"), T2, {}),
+    "squares of many, tensor": (ManyClasses("squares"), T2, {}),
     "positions, pipeline": (Positions(), (Pipeline(schedule="interleaved-1f1b"), 2), {}),
-    "declared in another order, pipeline": (Declared(), (Pipeline(schedule="1f1b"), 2), {}),
+    "declared in another order, pipeline": (OutOfOrder(), (Pipeline(schedule="1f1b"), 2), {}),
     "no examples left, pipeline": (OtherFields(), (Pipeline(schedule="1f1b", microbatches=20), 2), {"batch": 26, "steps": 18}),
-    "the usual loss, tensor": (Labelled("usual"), T2, {}),
+    "the usual loss, tensor": (ManyClasses("usual"), T2, {}),
     "no examples left, sharded": (OtherFields(), (Sharded(), 4), {"batch": 26, "steps": 18}),
 }  # fmt: skip
 
@@ -174,11 +174,11 @@ def test_equals_one_process(tmp_path: Path, name: str) -> None:
     task, layout, settings = UNUSUAL[name]
     train(tmp_path / "run", task, *layout, **settings)
     length = {name: value for name, value in settings.items() if name != "save_every"}
-    truth = train_plainly(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    expected = train_plainly(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-class Chosen(Stacked):
+class DynamicBlocks(Stacked):
     """The input determines which blocks run, or their order."""
 
     def __init__(self, how: str) -> None:
@@ -206,13 +206,13 @@ def test_workers_that_gather_different_blocks_fail(tmp_path: Path, how: str) -> 
     with pytest.raises(
         MemberFailed, match="must run the same blocks in each step. Move random or data-dependent choices"
     ):
-        train(tmp_path / "run", Chosen(how), Sharded(), 2, steps=20)
+        train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
 
 
 # -- random numbers from Python and NumPy
 
 
-class Shaken(Dataset):
+class NoisyDataset(Dataset):
     def __init__(self, of: Dataset) -> None:
         self.of = of
 
@@ -229,12 +229,12 @@ class Skipping(Residual):
         return x if self.training and random.random() < 0.4 else super().forward(x)
 
 
-class Drawing(Regression):
+class Stochastic(Regression):
     """Samples from NumPy in the dataset and the loss, from Python in the blocks, and from torch in evaluation."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
-        return Shaken(train), test
+        return NoisyDataset(train), test
 
     def model(self) -> nn.Module:
         return Stack(Skipping)
@@ -251,8 +251,8 @@ class Drawing(Regression):
 
 
 def test_random_numbers_do_not_depend_on_stages_per_worker(tmp_path: Path) -> None:
-    one = train(tmp_path / "one", Drawing(), Pipeline(schedule="1f1b", microbatches=4), 2)
-    several = train(tmp_path / "several", Drawing(), Pipeline(schedule="interleaved-1f1b", microbatches=4), 2)
+    one = train(tmp_path / "one", Stochastic(), Pipeline(schedule="1f1b", microbatches=4), 2)
+    several = train(tmp_path / "several", Stochastic(), Pipeline(schedule="interleaved-1f1b", microbatches=4), 2)
     assert distance(final_parameters(tmp_path / "several"), final_parameters(tmp_path / "one")) <= EQUAL
     assert several.loss == pytest.approx(one.loss, rel=EQUAL)
 
@@ -262,7 +262,7 @@ def test_tensor_parallel_ranks_share_random_state_after_resuming_allreduce(tmp_p
     ends = []
     for k, pattern in enumerate([AllReduce(), weft.Tensor()]):
         with pytest.raises(MemberFailed, match="Raised by the injected"):
-            train(tmp_path / f"{k}", Drawing(), AllReduce(), 2, save_every=3, faults=[raise_error(rank=0, step=5)])
-        weft.resume(tmp_path / f"{k}", task=Drawing(), pattern=pattern, workers=k + 1)
+            train(tmp_path / f"{k}", Stochastic(), AllReduce(), 2, save_every=3, faults=[raise_error(rank=0, step=5)])
+        weft.resume(tmp_path / f"{k}", task=Stochastic(), pattern=pattern, workers=k + 1)
         ends.append(final_parameters(tmp_path / f"{k}"))
     assert distance(*ends) <= EQUAL

@@ -25,7 +25,7 @@ EQUAL = 1e-9
 EXAMPLES, STEPS = 24, 6
 
 
-class Drawn(Regression):
+class FullBatch(Regression):
     """Seeds its own model and data. The training set is a single batch."""
 
     def model(self) -> nn.Module:
@@ -44,7 +44,7 @@ class Drawn(Regression):
         return None
 
 
-class Temperature(Drawn):
+class Temperature(FullBatch):
     """Scales the output by a scalar parameter, as CLIP does."""
 
     def model(self) -> nn.Module:
@@ -57,14 +57,14 @@ class Temperature(Drawn):
         return F.mse_loss(model(x) * model.scale.exp(), y)
 
 
-class Told(Drawn):
+class TensorCount(FullBatch):
     """Returns the number of examples as a tensor."""
 
     def num_examples(self, batch: Any) -> Any:
         return torch.tensor(len(batch[0]))
 
 
-class Empty(Drawn):
+class Empty(FullBatch):
     def model(self) -> nn.Module:
         model = super().model()
         model.register_buffer("cache", torch.zeros(0, 4), persistent=False)
@@ -89,13 +89,13 @@ class Counting(nn.Module):
         return self.linear(x) * (1 + self.calls / 10)
 
 
-class Remembers(Drawn):
+class ExtraState(FullBatch):
     def model(self) -> nn.Module:
         torch.manual_seed(1)
         return Counting()
 
 
-class NonContiguous(Drawn):
+class NonContiguous(FullBatch):
     """A channels-last convolution and a transposed weight."""
 
     def model(self) -> nn.Module:
@@ -110,9 +110,9 @@ class NonContiguous(Drawn):
     ("task", "pattern"),
     [
         (Temperature(), weft.Federated(clients=2)),
-        (Told(), weft.ParameterServer()),
+        (TensorCount(), weft.ParameterServer()),
         (Empty(), weft.ParameterServer()),
-        (Remembers(), weft.ParameterServer()),
+        (ExtraState(), weft.ParameterServer()),
         pytest.param(NonContiguous(), weft.Sharded(), marks=pytest.mark.multiprocess),
     ],
     ids=lambda each: type(each).__name__,
@@ -121,8 +121,8 @@ def test_equals_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
     cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
-    truth = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
-    assert distance({n: got[n] for n in truth}, truth) < EQUAL
+    expected = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
+    assert distance({n: got[n] for n in expected}, expected) < EQUAL
 
 
 class Countdown(nn.Linear):
@@ -140,7 +140,7 @@ class Countdown(nn.Linear):
         return super().forward(x)
 
 
-class CountsDown(Drawn):
+class CountsDown(FullBatch):
     def model(self) -> nn.Module:
         return nn.Sequential(Countdown(), nn.Linear(6, 6), nn.Linear(6, 1))
 
@@ -173,7 +173,7 @@ def test_integer_buffers_can_decrease(pattern: Pattern, workers: int, tmp_path: 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path) -> None:
-    class Largest(Drawn):
+    class Largest(FullBatch):
         def model(self) -> nn.Module:
             model = super().model()
             model.register_buffer("largest", torch.tensor(-9999))
@@ -196,16 +196,16 @@ def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path
 def test_extra_state_survives_a_resume(tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "pattern": "sharded"}
     with pytest.raises(MemberFailed):
-        weft.run(Remembers(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
-    weft.resume(tmp_path / "run", task=Remembers())
-    truth = {n: t for n, t in train_on_all(Remembers(), STEPS).items() if isinstance(t, Tensor)}
+        weft.run(ExtraState(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
+    weft.resume(tmp_path / "run", task=ExtraState())
+    expected = {n: t for n, t in train_on_all(ExtraState(), STEPS).items() if isinstance(t, Tensor)}
     got = final_parameters(tmp_path / "run")
-    assert distance({n: got[n] for n in truth}, truth) < EQUAL
+    assert distance({n: got[n] for n in expected}, expected) < EQUAL
 
 
 @pytest.mark.unit
 def test_non_scalar_example_count_is_rejected(tmp_path: Path) -> None:
-    class Both(Drawn):
+    class Both(FullBatch):
         def num_examples(self, batch: Any) -> Any:
             return torch.tensor([2, 3])
 

@@ -37,7 +37,7 @@ class Rotary(nn.Module):
         return self.out(torch.view_as_real(pairs * self.turn).flatten(1))
 
 
-class Turned(Regression):
+class ComplexBuffer(Regression):
     """A complex buffer and a parametrized weight."""
 
     def model(self) -> nn.Module:
@@ -77,14 +77,14 @@ class Adapted(Regression):
 @pytest.mark.parametrize(
     ("task", "pattern"),
     [
-        pytest.param(Turned(), "allreduce", marks=pytest.mark.unit),
+        pytest.param(ComplexBuffer(), "allreduce", marks=pytest.mark.unit),
         (Smooth(), "allreduce"),
         (Hooked(), "allreduce"),
         (Adapted(), "allreduce"),
-        (Turned(), "ps"),
+        (ComplexBuffer(), "ps"),
         (Hooked(), "ps"),
         (Adapted(), "ps"),
-        pytest.param(Turned(), "sharded", marks=pytest.mark.multiprocess),
+        pytest.param(ComplexBuffer(), "sharded", marks=pytest.mark.multiprocess),
         pytest.param(Adapted(), "pipeline", marks=pytest.mark.multiprocess),
     ],
     ids=lambda each: each if isinstance(each, str) else type(each).__name__,

@@ -42,18 +42,18 @@ class Positions(Plain):
         return x + torch.arange(TIME)[:, None]
 
 
-class BothWays(Plain):
+class Bidirectional(Plain):
     def __init__(self) -> None:
         super().__init__(bidirectional=True)
 
 
-def cuts_of(items: int) -> Iterator[list[range]]:
+def stage_splits(items: int) -> Iterator[list[range]]:
     for num in range(items):
         for at in itertools.combinations(range(1, items), num):
             yield list(itertools.starmap(range, itertools.pairwise([0, *at, items])))
 
 
-def by_hand(
+def run_stages(
     task: Sequences, model: nn.Module, batch: Any, known: PipelineFacts, stages: list[range], chunks: int
 ) -> Tensor:
     """Run the forward and backward pass of one micro-batch through all stages, and return the loss."""
@@ -85,12 +85,12 @@ def test_every_split_gives_the_gradients_of_the_full_model(chunks: int) -> None:
     batch = [torch.randn(5, TIME, 3).double(), torch.randn(5, 1).double()]
     loss = task.loss(model, batch)
     loss.backward()
-    truth = {n: p.grad.clone() for n, p in model.named_parameters() if p.grad is not None}
+    expected = {n: p.grad.clone() for n, p in model.named_parameters() if p.grad is not None}
     known = learn(task, model, batch, learn_stages(task, model, lambda n: batch, batch, len(batch[0]), 1), chunks)
-    for stages in cuts_of(7):
-        assert by_hand(task, model, batch, known, stages, chunks).item() == pytest.approx(loss.item(), rel=1e-12)
+    for stages in stage_splits(7):
+        assert run_stages(task, model, batch, known, stages, chunks).item() == pytest.approx(loss.item(), rel=1e-12)
         found = {n: p.grad for n, p in model.named_parameters() if p.grad is not None}
-        assert distance(found, truth) <= EQUAL, stages
+        assert distance(found, expected) <= EQUAL, stages
 
 
 def test_sequence_shorter_than_the_chunk_count_is_rejected() -> None:
@@ -111,10 +111,10 @@ def test_sequence_shorter_than_the_chunk_count_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("net", "chunks", "kind", "says"),
+    ("net", "chunks", "kind", "message"),
     [
         (
-            BothWays,
+            Bidirectional,
             4,
             Incompatible,
             "block 'first' of Sequences's model is bidirectional, .* Use -o chunks=1, or make the block unidirectional",
@@ -131,19 +131,19 @@ def test_sequence_shorter_than_the_chunk_count_is_rejected() -> None:
     ],
 )
 def test_unsupported_models_are_rejected_with_a_remedy(
-    net: type[nn.Module], chunks: int, kind: type[Exception], says: str
+    net: type[nn.Module], chunks: int, kind: type[Exception], message: str
 ) -> None:
     task = Sequences(net)
     model, (train_set, _) = task.model(), task.data()
     batch = list(train_set[:5])
     known = learn_stages(task, model, lambda n: batch, batch, 5, 1)
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         learn(task, model, batch, known, chunks)
 
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("options", "kind", "says"),
+    ("options", "kind", "message"),
     [
         ({"chunks": TIME + 1}, TaskError, f"Use at most -o chunks={TIME}"),
         (
@@ -154,9 +154,9 @@ def test_unsupported_models_are_rejected_with_a_remedy(
     ],
 )
 def test_rejection_happens_before_the_first_step(
-    tmp_path: Path, options: dict[str, Any], kind: type[Exception], says: str
+    tmp_path: Path, options: dict[str, Any], kind: type[Exception], message: str
 ) -> None:
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         train(tmp_path / "run", Sequences(), Pipeline(**options), 2)
 
 

@@ -26,8 +26,8 @@ FLAGS = (
 class Browser:
     """One page. Records its network requests in ``requests``, and console and log messages in ``complaints``."""
 
-    def __init__(self, to_it: int, from_it: int) -> None:
-        self._to, self._from = to_it, from_it
+    def __init__(self, write_fd: int, read_fd: int) -> None:
+        self._to, self._from = write_fd, read_fd
         self._buffer = b""
         self._number = 0
         self._session: str | None = None

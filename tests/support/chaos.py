@@ -40,7 +40,7 @@ from weft.runtime.checkpointing import Saver
 MODULES = ("server_role", "serving.server", "coordination.coordinator", "coordination.election", "worker")
 DEADLINE_S = 20.0
 SAVE_EVERY = 4
-GIVE_UP_S = 120.0  # virtual seconds
+TIME_LIMIT_S = 120.0  # virtual seconds
 
 
 class Killed(BaseException):
@@ -56,7 +56,7 @@ class Frame:
 
 
 @dataclasses.dataclass
-class Plan:
+class Fault:
     """A fault that is injected when ``member`` sends its frame number ``at``."""
 
     kind: str  # "kill", "freeze", "cut"
@@ -69,14 +69,14 @@ class Plan:
     after: float = 0.0  # earliest injection time, in virtual seconds
 
 
-class Wire:
+class SimulatedEndpoint:
     """An ``Endpoint`` on the simulated network."""
 
-    def __init__(self, net: Net, member: int) -> None:
+    def __init__(self, net: Network, member: int) -> None:
         self.net, self.member, self.deadline_s = net, member, DEADLINE_S
         self.patience: dict[int, float] = {}
         self.lost: set[int] = set()
-        self.told_silent: set[int] = set()
+        self.reported_silent: set[int] = set()
         self.sent = 0
         self.closed = False
 
@@ -97,8 +97,8 @@ class Wire:
         refused = {peer for peer in peers if peer in self.net.ended}
         for peer in {*peers} - refused - {self.member}:
             for here, there in ((self.member, peer), (peer, self.member)):
-                self.net.wires[here].lost.discard(there)
-                self.net.inbox[here].append(Joined(there, self.net.lives[there]))
+                self.net.endpoints[here].lost.discard(there)
+                self.net.inbox[here].append(Joined(there, self.net.incarnations[there]))
         return refused
 
     def isend(self, peer: int, seq: int, meta: bytes, payload: Sequence[Any] = ()) -> Sending:
@@ -106,7 +106,7 @@ class Wire:
         if self.closed:  # closing a generator sends a goodbye, which a killed process would not
             return sending
         self.sent += 1
-        self.net.strike(self)
+        self.net.inject_faults(self)
         head = Head(Kind.DATA, self.member, 0, seq, meta, sum(memoryview(p).nbytes for p in payload))
         self.net.put(self.member, peer, Frame(head, list(payload), 0.0, sending))
         return sending
@@ -115,17 +115,17 @@ class Wire:
         return self.net.wait(self, self.deadline_s if timeout_s is None else timeout_s, place)
 
 
-class Net:
-    def __init__(self, size: int, key: int, plans: Sequence[Plan]) -> None:
-        self.size, self.dice, self.plans = size, random.Random(key), list(plans)
+class Network:
+    def __init__(self, size: int, key: int, faults: Sequence[Fault]) -> None:
+        self.size, self.rng, self.faults = size, random.Random(key), list(faults)
         self.now = 0.0
         self.channels: dict[tuple[int, int], deque[Frame]] = {(a, b): deque() for a in range(size) for b in range(size)}
-        self.wires = [Wire(self, k) for k in range(size)]
+        self.endpoints = [SimulatedEndpoint(self, k) for k in range(size)]
         # Each lock is released when it is that thread's turn. A Semaphore is pure Python and would dominate the run
         # time.
         self.turns = [threading.Lock() for _ in range(size)]
-        self.mine = threading.Lock()
-        for turn in (*self.turns, self.mine):
+        self.scheduler_turn = threading.Lock()
+        for turn in (*self.turns, self.scheduler_turn):
             turn.acquire()
         self.waiting: dict[int, float] = {}  # wake-up time per rank
         self.ended: dict[int, BaseException | None] = {}
@@ -135,8 +135,8 @@ class Net:
         self.quiet_since: dict[tuple[int, int], float] = {}
         self.partial: dict[tuple[int, int], tuple[Frame, Sequence[memoryview]]] = {}  # partially received
         self.inbox: list[deque[Event]] = [deque() for _ in range(size)]
-        self.back: dict[int, float] = {}  # restart time per killed rank
-        self.lives = [0] * size  # number of restarts per rank
+        self.restart_at: dict[int, float] = {}  # restart time per killed rank
+        self.incarnations = [0] * size  # number of restarts per rank
         self.kept: dict[int, bytes] = {}
         self.log: list[tuple[Any, ...]] = []
 
@@ -145,53 +145,64 @@ class Net:
     def put(self, sender: int, receiver: int, frame: Frame) -> None:
         if receiver in self.ended:
             return
-        frame.ready = self.now + self.dice.expovariate(1000.0)
+        frame.ready = self.now + self.rng.expovariate(1000.0)
         self.channels[sender, receiver].append(frame)
 
-    def strike(self, wire: Wire) -> None:
-        for plan in [p for p in self.plans if p.member == wire.member and wire.sent >= p.at and self.now >= p.after]:
-            self.plans.remove(plan)
+    def inject_faults(self, endpoint: SimulatedEndpoint) -> None:
+        for fault in [
+            p for p in self.faults if p.member == endpoint.member and endpoint.sent >= p.at and self.now >= p.after
+        ]:
+            self.faults.remove(fault)
             self.log.append(
-                (round(self.now, 3), plan.kind, plan.member, plan.others, *plan.along, *("one way",) * plan.one_way)
+                (
+                    round(self.now, 3),
+                    fault.kind,
+                    fault.member,
+                    fault.others,
+                    *fault.along,
+                    *("one way",) * fault.one_way,
+                )
             )
-            if plan.kind == "kill":
-                for member in {wire.member, *plan.others}:
-                    self.wires[member].closed, self.waiting[member] = True, 0.0
-                    if plan.seconds:
-                        self.back[member] = self.now + plan.seconds
-                del self.waiting[wire.member]
+            if fault.kind == "kill":
+                for member in {endpoint.member, *fault.others}:
+                    self.endpoints[member].closed, self.waiting[member] = True, 0.0
+                    if fault.seconds:
+                        self.restart_at[member] = self.now + fault.seconds
+                del self.waiting[endpoint.member]
                 raise Killed
-            if plan.kind == "freeze":
-                self.frozen[wire.member] = self.now + plan.seconds
-                self.hand_over(wire.member, self.now)
+            if fault.kind == "freeze":
+                self.frozen[endpoint.member] = self.now + fault.seconds
+                self.yield_turn(endpoint.member, self.now)
             else:
-                side, others = frozenset({plan.member, *plan.along}), frozenset(plan.others)
-                self.cuts.append((side, others, self.now + plan.seconds))
-                if not plan.one_way:
-                    self.cuts.append((others, side, self.now + plan.seconds))
+                side, others = frozenset({fault.member, *fault.along}), frozenset(fault.others)
+                self.cuts.append((side, others, self.now + fault.seconds))
+                if not fault.one_way:
+                    self.cuts.append((others, side, self.now + fault.seconds))
 
-    def wait(self, wire: Wire, timeout_s: float, place: Callable[[Head], Sequence[memoryview]]) -> Event:
-        until, me = self.now + timeout_s, wire.member
+    def wait(
+        self, endpoint: SimulatedEndpoint, timeout_s: float, place: Callable[[Head], Sequence[memoryview]]
+    ) -> Event:
+        until, me = self.now + timeout_s, endpoint.member
         while True:
             if self.inbox[me]:
                 return self.inbox[me].popleft()
-            self.take_in(wire, place)
+            self.deliver(endpoint, place)
             if self.inbox[me]:
                 continue
             if self.now >= until:
                 raise DeadlineExceeded("nothing")
-            self.hand_over(me, until)
+            self.yield_turn(me, until)
 
-    def take_in(self, wire: Wire, place: Callable[[Head], Sequence[memoryview]]) -> None:
+    def deliver(self, endpoint: SimulatedEndpoint, place: Callable[[Head], Sequence[memoryview]]) -> None:
         """Deliver one or more pending frames. A frame's payload may arrive later than its header."""
-        me = wire.member
-        for peer in wire.peers:
+        me = endpoint.member
+        for peer in endpoint.peers:
             quiet = self.is_silent(me, peer)
-            if quiet and peer not in wire.told_silent:
+            if quiet and peer not in endpoint.reported_silent:
                 self.inbox[me].append(Silent(peer, 0, 1.0))
-            (wire.told_silent.add if quiet else wire.told_silent.discard)(peer)
+            (endpoint.reported_silent.add if quiet else endpoint.reported_silent.discard)(peer)
         while senders := [p for p in range(self.size) if self.arrives(p, me)]:
-            sender = self.dice.choice(senders)
+            sender = self.rng.choice(senders)
             channel = self.channels[sender, me]
             if (sender, me) in self.partial:
                 frame, views = self.partial.pop((sender, me))
@@ -201,12 +212,12 @@ class Net:
                     views = place(frame.head)
                 except CommError as refusal:
                     raise AssertionError(f"member {me} refused a frame: {refusal}") from refusal
-                if views and self.dice.random() < 0.2:
+                if views and self.rng.random() < 0.2:
                     self.partial[sender, me] = (frame, views)
-                    frame.ready = self.now + self.dice.expovariate(100.0)
+                    frame.ready = self.now + self.rng.expovariate(100.0)
                     continue
             else:
-                wire.lost.add(sender)
+                endpoint.lost.add(sender)
                 left = sender in self.left
                 reason = "it closed its link" if left else "connection closed"
                 self.inbox[me].append(Lost(sender, 0, reason, left, self.left.get(sender)))
@@ -218,13 +229,13 @@ class Net:
                 at += len(view)
             frame.sending.done = True
             self.inbox[me].append(Arrival(sender, frame.head, views))
-            if self.dice.random() < 0.7:
+            if self.rng.random() < 0.7:
                 return
 
     def arrives(self, sender: int, me: int) -> bool:
         if not (self.channels[sender, me] or (sender, me) in self.partial or sender in self.ended):
             return False  # fast path
-        if sender == me or sender in self.wires[me].lost or self.is_cut(sender, me):
+        if sender == me or sender in self.endpoints[me].lost or self.is_cut(sender, me):
             return False
         if (sender, me) in self.partial:
             if sender in self.ended and sender not in self.left:  # the rest of the frame never arrives
@@ -244,15 +255,15 @@ class Net:
             self.quiet_since.pop((me, peer), None)
             return False
         since = self.quiet_since.setdefault((me, peer), self.now)
-        return self.now - since >= self.wires[me].patience.get(peer, DEADLINE_S)
+        return self.now - since >= self.endpoints[me].patience.get(peer, DEADLINE_S)
 
     # -- thread scheduling
 
-    def hand_over(self, me: int, until: float) -> None:
+    def yield_turn(self, me: int, until: float) -> None:
         self.waiting[me] = until
-        self.mine.release()
+        self.scheduler_turn.release()
         self.turns[me].acquire()
-        if self.wires[me].closed:
+        if self.endpoints[me].closed:
             raise Killed
 
     def run(self, bodies: Sequence[Callable[[], None]]) -> None:
@@ -260,7 +271,7 @@ class Net:
             self.turns[me].acquire()
             error: BaseException | None = None
             try:
-                if not self.wires[me].closed:
+                if not self.endpoints[me].closed:
                     bodies[me]()
                     self.left[me] = None
             except Killed as reason:
@@ -269,7 +280,7 @@ class Net:
                 error = reason
                 self.left[me] = reason if isinstance(reason, CommError) else CommError(repr(reason), (me,))
             self.ended[me] = error
-            self.mine.release()
+            self.scheduler_turn.release()
 
         threads: list[threading.Thread] = []
 
@@ -281,38 +292,38 @@ class Net:
         for k in range(self.size):
             start(k)
         try:
-            while len(self.ended) < self.size and self.now < GIVE_UP_S:
-                for k in [k for k, when in self.back.items() if when <= self.now and k in self.ended]:
-                    del self.back[k]
+            while len(self.ended) < self.size and self.now < TIME_LIMIT_S:
+                for k in [k for k, when in self.restart_at.items() if when <= self.now and k in self.ended]:
+                    del self.restart_at[k]
                     if None not in self.left.values():  # the run has not finished
-                        self.take_place(k)
+                        self.reset_rank(k)
                         start(k)
                 self.step()
         finally:
             for k in range(self.size):
                 if k not in self.ended:
-                    self.wires[k].closed = True
+                    self.endpoints[k].closed = True
                     self.turns[k].release()
-                    self.mine.acquire()
+                    self.scheduler_turn.acquire()
             for thread in threads:
                 thread.join(10)
 
-    def take_place(self, me: int) -> None:
+    def reset_rank(self, me: int) -> None:
         """Reset a killed rank for its restart. The new process is not yet connected to any peer."""
         del self.ended[me]
         self.frozen.pop(me, None)
-        self.lives[me] += 1
+        self.incarnations[me] += 1
         self.inbox[me].clear()
-        self.wires[me] = Wire(self, me)
+        self.endpoints[me] = SimulatedEndpoint(self, me)
         for other in range(self.size):
             for pair in ((me, other), (other, me)):
                 self.channels[pair].clear()
                 self.partial.pop(pair, None)
                 self.quiet_since.pop(pair, None)
-            if other != me and me not in self.wires[other].lost:
-                self.wires[other].lost.add(me)
-                self.inbox[other].append(Lost(me, self.lives[me] - 1, "connection closed"))
-            self.wires[me].lost.add(other)
+            if other != me and me not in self.endpoints[other].lost:
+                self.endpoints[other].lost.add(me)
+                self.inbox[other].append(Lost(me, self.incarnations[me] - 1, "connection closed"))
+            self.endpoints[me].lost.add(other)
 
     def step(self) -> None:
         """Run a random runnable thread, or advance the clock if there is none."""
@@ -321,20 +332,22 @@ class Net:
         able = [k for k in self.waiting if k not in self.ended and k not in self.frozen]
         ready = [k for k in able if self.waiting[k] <= self.now or any(self.arrives(p, k) for p in range(self.size))]
         if not ready:
-            whens = [self.waiting[k] for k in able] + [*self.frozen.values()] + [until for _, _, until in self.cuts]
-            whens += [c[0].ready for (_, b), c in self.channels.items() if c and b in able]
-            whens += [frame.ready for frame, _ in self.partial.values()] + [*self.back.values()]
-            later = [when for when in whens if when > self.now]
+            wake_times = (
+                [self.waiting[k] for k in able] + [*self.frozen.values()] + [until for _, _, until in self.cuts]
+            )
+            wake_times += [c[0].ready for (_, b), c in self.channels.items() if c and b in able]
+            wake_times += [frame.ready for frame, _ in self.partial.values()] + [*self.restart_at.values()]
+            later = [when for when in wake_times if when > self.now]
             self.now = min([*later, self.now + 0.05]) + 1e-6
             return
-        chosen = self.dice.choice(ready)
+        chosen = self.rng.choice(ready)
         del self.waiting[chosen]
         self.turns[chosen].release()
-        self.mine.acquire()
+        self.scheduler_turn.acquire()
 
 
 @dataclasses.dataclass
-class Course:
+class History:
     """The record of a simulated run."""
 
     steps: int
@@ -346,11 +359,11 @@ class Course:
     events: list[tuple[str, dict[str, Any]]]
     log: list[tuple[Any, ...]]
     sent: list[int]
-    wrong: list[str]  # invariants that were violated during the run
+    violations: list[str]  # invariants that were violated during the run
     newest: int = 0  # the latest update that any leader has applied
 
     @property
-    def finals(self) -> list[dict[str, torch.Tensor]]:
+    def final_models(self) -> list[dict[str, torch.Tensor]]:
         """Return the final model of each leader that saved one, or nothing if the run did not finish."""
         has_ended = any(kind == "eval" and e["step"] == self.steps for kind, e in self.events)
         return [model for _, step, model in self.saves if step == self.steps] if has_ended else []
@@ -362,13 +375,13 @@ def run(
     pattern: ParameterServer,
     workers: int,
     key: int,
-    plans: Sequence[Plan],
+    faults: Sequence[Fault],
     *,
     steps: int,
     batch: int = 12,
     save_every: int = SAVE_EVERY,
     stop_s: float = float("inf"),
-) -> Course:
+) -> History:
     options = registry.options_of(pattern)
     config = Config(
         task=TaskRef("none"),
@@ -383,17 +396,17 @@ def run(
     )
     facts = preflight(task, pattern, config)
     size = workers + pattern.servers
-    net = Net(size, key, plans)
+    net = Network(size, key, faults)
     for name in MODULES:
         clock = types.SimpleNamespace(monotonic=lambda: net.now, perf_counter=lambda: net.now)
         monkeypatch.setattr(importlib.import_module(f"weft.patterns.parameter_server.{name}"), "time", clock)
-    course = Course(steps, [], net.ended, [], [], [], [], net.log, [], [])
+    history = History(steps, [], net.ended, [], [], [], [], net.log, [], [])
     roles = {role.name: role for role in pattern.roles(workers)}
 
     def save(root: Any, parts: Any, *, step: int, meta: Any, **_: Any) -> Any:
         (whole,) = parts.values()
         model = {n: t.clone() for n, t in whole["model"].items() if t.is_floating_point()}
-        course.saves.append((meta["member"], step, model))
+        history.saves.append((meta["member"], step, model))
         return types.SimpleNamespace(path="", bytes=0)
 
     monkeypatch.setattr("weft.runtime.checkpointing.checkpoint.save", save)
@@ -402,7 +415,7 @@ def run(
         def live() -> None:
             entry = roles["worker" if rank < workers else "server"].entry
             module, name = entry.split(":")
-            told = Told(rank, rank == workers, course, net)
+            reporter = RecordingReporter(rank, rank == workers, history, net)
             ctx = Context(
                 task=task,
                 pattern=pattern,
@@ -415,46 +428,46 @@ def run(
                 link=SoloLink(),
                 stop_requested=lambda: net.now >= stop_s,
                 save_every=save_every,
-                emit=told.send,
+                emit=reporter.send,
                 elastic=ElasticContext(
-                    endpoint=net.wires[rank],
+                    endpoint=net.endpoints[rank],
                     remember=lambda data: net.kept.update({rank: data}),
-                    remembered=net.kept.get(rank, b"") if net.lives[rank] else None,
+                    remembered=net.kept.get(rank, b"") if net.incarnations[rank] else None,
                 ),
             )
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
             job = Job(saving=Saving(save_every), config=config, run_dir="nowhere")
-            safe_points.drive(named, Saver(job, told), SoloLink(), Scoreboard())
+            safe_points.drive(named, Saver(job, reporter), SoloLink(), Scoreboard())
 
         return live
 
-    watch_holdings(monkeypatch, course)
+    instrument_servers(monkeypatch, history)
     net.run([body(rank) for rank in range(size)])
-    course.sent = [wire.sent for wire in net.wires]
-    return course
+    history.sent = [endpoint.sent for endpoint in net.endpoints]
+    return history
 
 
-class Told:
+class RecordingReporter:
     """A ``Reporter`` that appends its events to a ``History``."""
 
-    def __init__(self, rank: int, leads: bool, course: Course, net: Net) -> None:
-        self.rank, self.leads, self.course, self.net, self.step = rank, leads, course, net, 0
+    def __init__(self, rank: int, leads: bool, history: History, net: Network) -> None:
+        self.rank, self.leads, self.history, self.net, self.step = rank, leads, history, net, 0
 
     def begin(self, step: int) -> None:
         self.step = step
 
     def add(self, point: Any) -> None:
         self.step = max(self.step, point.version)
-        self.course.staleness += point.report.staleness
+        self.history.staleness += point.report.staleness
 
     def flush(self) -> None: ...
 
     def send(self, kind: str, **values: Any) -> None:
-        self.course.events.append((kind, {"time": self.net.now, "member": self.rank, "step": self.step, **values}))
+        self.history.events.append((kind, {"time": self.net.now, "member": self.rank, "step": self.step, **values}))
 
 
-def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
+def instrument_servers(monkeypatch: pytest.MonkeyPatch, history: History) -> None:
     serving = importlib.import_module("weft.patterns.parameter_server.serving.server")
     replication = importlib.import_module("weft.patterns.parameter_server.coordination.replication")
     step, bring, close = serving.Server.step, replication.Replication.bring, serving.Server.on_close
@@ -463,29 +476,29 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
     def counted(server: Any, done: Any) -> None:
         count(server, done)
         if server.voter.view.lead == server.rank:
-            if server.version > course.newest + 1:
-                course.wrong.append(f"server {server.rank} applies {server.version} after {course.newest}")
-            course.newest = max(course.newest, server.version)
+            if server.version > history.newest + 1:
+                history.violations.append(f"server {server.rank} applies {server.version} after {history.newest}")
+            history.newest = max(history.newest, server.version)
 
     def activated(replicated: Any) -> None:
         was, server = replicated.is_active, replicated.server
         activate(replicated)
         if replicated.is_active and not was:
-            if server.version < course.newest:
-                course.wrong.append(f"epoch {server.epoch} goes on from {server.version}, after {course.newest}")
-            course.newest = max(course.newest, server.version)
+            if server.version < history.newest:
+                history.violations.append(f"epoch {server.epoch} goes on from {server.version}, after {history.newest}")
+            history.newest = max(history.newest, server.version)
 
     def joined(server: Any, shard: Any, close: m.Close) -> None:
         bound = server.pattern.bound
         for share in close.shares:
             pushed = shard.held.get(Share(close.batch, share))
             if bound is not None and pushed is not None and pushed.version < close.version - 1 - bound:
-                course.wrong.append(f"a share read at {pushed.version} is of update {close.version}")
+                history.violations.append(f"a share read at {pushed.version} is of update {close.version}")
         join(server, shard, close)
 
     def closed(server: Any, peer: int, close_: m.Close, payload: Any) -> None:
         if peer == server.rank:
-            course.closes.append((peer, close_.epoch, close_.version, close_.batch, tuple(close_.shares)))
+            history.closes.append((peer, close_.epoch, close_.version, close_.batch, tuple(close_.shares)))
         close(server, peer, close_, payload)
 
     def stepped(server: Any, shard: Any, scale: float) -> None:
@@ -501,7 +514,7 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
     def note(server: Any, shard: Any) -> None:
         tensors = [*shard.holding.values, *shard.holding.tables]
         values = b"".join(v.detach().numpy().tobytes() for v in tensors)
-        course.applied.append((server.rank, server.epoch, shard.number, shard.holding.version, values))
+        history.applied.append((server.rank, server.epoch, shard.number, shard.holding.version, values))
 
     monkeypatch.setattr(serving.Server, "on_close", closed)
     monkeypatch.setattr(serving.Server, "step", stepped)
@@ -511,42 +524,42 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
     monkeypatch.setattr(replication.Replication, "activate_if_known", activated)
 
 
-def check(course: Course, pattern: ParameterServer, steps: int, text: str = "") -> None:
+def check(history: History, pattern: ParameterServer, steps: int, text: str = "") -> None:
     """Check safety and completion: each batch is in one update, and no checkpoint or evaluation is missing."""
-    check_safety(course, pattern, text)
-    last = {version: (batch, shares) for _, _, version, batch, shares in sorted(course.closes, key=lambda c: c[1])}
+    check_safety(history, pattern, text)
+    last = {version: (batch, shares) for _, _, version, batch, shares in sorted(history.closes, key=lambda c: c[1])}
     batches = [batch for version, (batch, _) in sorted(last.items()) if version <= steps]
     assert sorted(batches) == list(range(steps)), f"{batches}; {text}"
     pauses = {step for step in range(1, steps + 1) if step % SAVE_EVERY == 0 or step == steps}
-    assert {step for _, step, _ in course.saves} == pauses, text
-    assert {e["step"] for kind, e in course.events if kind == "eval"} == pauses, text
+    assert {step for _, step, _ in history.saves} == pauses, text
+    assert {e["step"] for kind, e in history.events if kind == "eval"} == pauses, text
 
 
-def check_safety(course: Course, pattern: ParameterServer, text: str = "") -> None:
+def check_safety(history: History, pattern: ParameterServer, text: str = "") -> None:
     """Check the invariants that hold even if the run cannot finish.
 
     The replicas of a shard are equal after each update, each epoch has one leader, no update is rolled back, the
     staleness bound holds, and no process raises an unexpected error.
     """
-    assert not course.wrong, f"{course.wrong}; {text}"
-    assert not ended_badly(course), f"{ended_badly(course)}; {text}"
+    assert not history.violations, f"{history.violations}; {text}"
+    assert not unexpected_errors(history), f"{unexpected_errors(history)}; {text}"
     seen: dict[tuple[int, int], bytes] = {}
-    for server, _, shard, version, values in course.applied:
+    for server, _, shard, version, values in history.applied:
         assert seen.setdefault((shard, version), values) == values, (
             f"shard {shard} at {version} is another on server {server}; {text}"
         )
     leads: dict[int, set[int]] = {}
-    for server, epoch, _, _, _ in course.closes:
+    for server, epoch, _, _, _ in history.closes:
         leads.setdefault(epoch, set()).add(server)
     assert all(len(who) == 1 for who in leads.values()), f"{leads}; {text}"
     if pattern.bound is not None:
-        assert max(course.staleness, default=0) <= pattern.bound
+        assert max(history.staleness, default=0) <= pattern.bound
 
 
-def ended_badly(course: Course) -> list[str]:
+def unexpected_errors(history: History) -> list[str]:
     """Return all errors except kills, lost peers and timeouts. The others may finish without a disconnected rank."""
     return [
         f"{who}: {error!r}"
-        for who, error in course.errors.items()
+        for who, error in history.errors.items()
         if not isinstance(error, Killed | PeerLost | DeadlineExceeded | None)
     ]

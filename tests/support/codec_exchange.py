@@ -13,18 +13,18 @@ from weft.codecs.base import Exchanging, Gather, Sum
 def exchange_all(exchanges: Sequence[Exchanging]) -> int:
     """Run every rank's exchange to completion, and return the number of encoded bytes per rank."""
     nbytes = 0
-    asked = [next(e) for e in exchanges]
+    requests = [next(e) for e in exchanges]
     while True:
-        assert len({type(a) for a in asked}) == 1
+        assert len({type(a) for a in requests}) == 1
         answers: list[list[Tensor] | None] = [None] * len(exchanges)
-        if isinstance(asked[0], Sum):
-            for buffers in zip(*(a.buffers for a in asked), strict=True):  # type: ignore[union-attr]
+        if isinstance(requests[0], Sum):
+            for buffers in zip(*(a.buffers for a in requests), strict=True):  # type: ignore[union-attr]
                 nbytes += buffers[0].nbytes
                 total = torch.stack([b.clone() for b in buffers]).sum(0)
                 for buffer in buffers:
                     buffer.copy_(total)
         else:
-            payloads = [a.payload.clone() for a in asked if isinstance(a, Gather)]
+            payloads = [a.payload.clone() for a in requests if isinstance(a, Gather)]
             nbytes += payloads[0].nbytes
             answers = [list(payloads)] * len(exchanges)
         after = []
@@ -36,4 +36,4 @@ def exchange_all(exchanges: Sequence[Exchanging]) -> int:
         if all(a is None for a in after):
             return nbytes
         assert all(a is not None for a in after), "some ranks want more than others"
-        asked = after  # type: ignore[assignment]
+        requests = after  # type: ignore[assignment]

@@ -27,7 +27,7 @@ RUNS: list[tuple[Any, str, str]] = [
     ("tracking", "exponential", "tcp"),
     ("dpsgd", "complete", "auto"),
 ]
-MOST_LOST = 0.02  # relative to the undisturbed run
+MAX_ACCURACY_DROP = 0.02  # relative to the undisturbed run
 
 
 def describe(outcomes: list[Outcome]) -> str:
@@ -52,16 +52,16 @@ def try_kills(kills: int, folder: Path) -> list[str]:
 
 
 def try_hosts(seeds: int, folder: Path) -> list[str]:
-    calm, rough, faults = [], [], []
+    baselines, accuracies, faults = [], [], []
     for seed in range(seeds):
         accuracy, found = disturbed(seed, folder / f"disturbed-{seed}")
-        rough.append(accuracy)
-        calm.append(undisturbed(seed, folder / f"undisturbed-{seed}"))
+        accuracies.append(accuracy)
+        baselines.append(undisturbed(seed, folder / f"undisturbed-{seed}"))
         faults += [f"seed {seed}: {fault}" for fault in found]
-        print(f"three hosts, seed {seed}: accuracy {rough[-1]:.3f}, undisturbed {calm[-1]:.3f}", flush=True)
-    print(f"three hosts, median of {seeds}: accuracy {median(rough):.3f}, undisturbed {median(calm):.3f}")
-    if median(rough) < (1 - MOST_LOST) * median(calm):
-        faults.append(f"more than {MOST_LOST:.0%} of the accuracy is lost")
+        print(f"three hosts, seed {seed}: accuracy {accuracies[-1]:.3f}, undisturbed {baselines[-1]:.3f}", flush=True)
+    print(f"three hosts, median of {seeds}: accuracy {median(accuracies):.3f}, undisturbed {median(baselines):.3f}")
+    if median(accuracies) < (1 - MAX_ACCURACY_DROP) * median(baselines):
+        faults.append(f"more than {MAX_ACCURACY_DROP:.0%} of the accuracy is lost")
     return faults
 
 
@@ -70,13 +70,13 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=200, help="over all rules")
     parser.add_argument("--seeds", type=int, default=5, help="runs on three hosts")
     parser.add_argument("--keep", type=Path, help="a new folder in which the runs are kept")
-    asked = parser.parse_args()
-    if asked.seeds and (reason := why_not()):
+    args = parser.parse_args()
+    if args.seeds and (reason := why_not()):
         parser.error(f"{reason}; --seeds 0 leaves the hosts out")
     with tempfile.TemporaryDirectory() as temporary, warm(PRELOAD):
-        folder = asked.keep or Path(temporary)
-        faults = try_kills(asked.kills, folder) if asked.kills else []
-        faults += try_hosts(asked.seeds, folder) if asked.seeds else []
+        folder = args.keep or Path(temporary)
+        faults = try_kills(args.kills, folder) if args.kills else []
+        faults += try_hosts(args.seeds, folder) if args.seeds else []
     print("\n".join(f"FAULT: {fault}" for fault in faults) or "no fault")
     return int(bool(faults))
 

@@ -35,7 +35,7 @@ from weft.resilience.failure_policy import RestartBudget
 
 PEERS, BATCH = 5, 24
 DEADLINE_S, WAIT_S = 10.0, 90.0
-MOST_GROWTH_BYTES = 32 << 20
+MAX_GROWTH_BYTES = 32 << 20
 PRELOAD = (__name__, "weft.patterns.gossip.membership")  # otherwise each restarted peer imports them
 ROUND = "first round done at "
 
@@ -132,13 +132,13 @@ class Killer(Silent):
         try:
             self._await_all([])
             while self.kills < kills and not self.run_has_ended:
-                self._await_all(self._strike(may_be_two=0 < self.kills < kills - 1))
+                self._await_all(self._kill_random_peers(may_be_two=0 < self.kills < kills - 1))
                 self.rss_bytes.append(self.processes[self.spared].memory_info().rss)
         finally:
             if not self.run_has_ended:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
-    def _strike(self, may_be_two: bool) -> list[psutil.Process]:
+    def _kill_random_peers(self, may_be_two: bool) -> list[psutil.Process]:
         first, second = self.random.sample([peer for peer in range(PEERS) if peer != self.spared], 2)
         then = self.random.choice(["nothing", "at once", "on its return"]) if may_be_two else "nothing"
         time.sleep(self.random.uniform(0.0, 0.1))
@@ -188,12 +188,12 @@ def run_with_kills(pattern: weft.Gossip, link: str, kills: int, seed: int, run_d
         finally:
             killer.run_has_ended = True
         killing.result(WAIT_S)
-    return judge(killer, run_dir)
+    return check_run(killer, run_dir)
 
 
-def judge(killer: Killer, run_dir: Path) -> Outcome:
+def check_run(killer: Killer, run_dir: Path) -> Outcome:
     digests = digests_by_step(killer.events)
-    differing = [step for step, told in digests.items() if len(set(told)) > 1]
+    differing = [step for step, reported in digests.items() if len(set(reported)) > 1]
     orphans = [process.pid for process in killer.started if is_alive(process)]
     growth = max(killer.rss_bytes) - killer.rss_bytes[0]
     found, skipped = checkpoint.newest_good(run_dir / CHECKPOINTS)
@@ -203,9 +203,9 @@ def judge(killer: Killer, run_dir: Path) -> Outcome:
     for event in killer.events:
         if event.kind in ("failed", "restarted") or (event.kind == "left" and "SIGKILL" not in event.values["cause"]):
             faults.append(f"{event.kind} at step {event.step}: {event.values}")
-    if growth > MOST_GROWTH_BYTES:
+    if growth > MAX_GROWTH_BYTES:
         faults.append(f"peer {killer.spared} has grown by {growth:,} bytes")
     if found is None or found.step != max(digests) or len(digests[found.step]) != PEERS:
         faults.append("the run did not end with a checkpoint that all peers confirmed")
-    compared = sum(len(told) > 1 for told in digests.values())
+    compared = sum(len(reported) > 1 for reported in digests.values())
     return Outcome(killer.kills, compared, len(differing), len(orphans), growth, killer.pauses_s(), faults)

@@ -33,8 +33,8 @@ DEADLINE_S = 60.0  # far above every tested bound, so that no error is due to a 
 SIZES = (10, 20_000, 1_000_000)  # float32 elements: one message or slot; short ring frames; many blocks and rounds
 CALLS_BEFORE = 3
 MOMENT_S = 0.05  # maximum delay of the kill after all ranks have started
-PATIENCE_S = 30.0
-OUTLIVES_S = 2.0
+READ_TIMEOUT_S = 30.0
+LINGER_S = 2.0
 
 #: How each transport is prepared before the fork, joined after it, and cleaned up.
 TRANSPORTS: dict[str, tuple[Callable[[int], Any], Callable[[int, int, Any, float], Link], Callable[[Any], None]]] = {
@@ -63,11 +63,11 @@ class Trial:
 
     @classmethod
     def draw(cls, key: int, transport: str = "", world: int = 0) -> Trial:
-        dice = random.Random(f"kill {key}")
-        transport = transport or dice.choice(list(TRANSPORTS))
-        world = world or dice.randint(2, 4)
-        numel, victim, moment_s = dice.choice(SIZES), dice.randrange(world), dice.uniform(0, MOMENT_S)
-        return cls(transport, world, numel, victim, moment_s, dice.randrange(2) == 0)
+        rng = random.Random(f"kill {key}")
+        transport = transport or rng.choice(list(TRANSPORTS))
+        world = world or rng.randint(2, 4)
+        numel, victim, moment_s = rng.choice(SIZES), rng.randrange(world), rng.uniform(0, MOMENT_S)
+        return cls(transport, world, numel, victim, moment_s, rng.randrange(2) == 0)
 
 
 @dataclass(frozen=True)
@@ -89,15 +89,15 @@ def commit(trial: Trial) -> list[Survivor]:
         for rank in range(trial.world):
             forks = trial.has_child and rank == trial.victim
             children[rank] = _fork(partial(connect, rank, trial.world, shared, DEADLINE_S), trial.numel, forks)
-        said = dict.fromkeys(children, b"")
-        _hear(children, said, lambda: all(text.startswith(b"!") for text in said.values()))
-        assert all(text.startswith(b"!") for text in said.values()), f"{trial}: the ranks did not begin: {said}"
+        output = dict.fromkeys(children, b"")
+        _read_output(children, output, lambda: all(text.startswith(b"!") for text in output.values()))
+        assert all(text.startswith(b"!") for text in output.values()), f"{trial}: the ranks did not begin: {output}"
         time.sleep(trial.moment_s)
         killed = time.monotonic()
         os.kill(children[trial.victim][0], signal.SIGKILL)
         survivors = [rank for rank in children if rank != trial.victim]
-        _hear(children, said, lambda: all(said[rank].endswith(b"\n") for rank in survivors))
-        return [_survivor(rank, children[rank][0], said[rank], killed) for rank in survivors]
+        _read_output(children, output, lambda: all(output[rank].endswith(b"\n") for rank in survivors))
+        return [_survivor(rank, children[rank][0], output[rank], killed) for rank in survivors]
     finally:
         for pid, pipe in children.values():
             os.kill(pid, signal.SIGKILL)
@@ -116,7 +116,7 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
         torch.set_num_threads(1)
         link = connect()
         if forks:
-            _fork_one_that_outlives_us()
+            _fork_lingering_child()
         buffer = torch.ones(numel)
         for k in range(10**9):
             if k == CALLS_BEFORE:
@@ -135,23 +135,23 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
         os._exit(0)
 
 
-def _fork_one_that_outlives_us() -> None:
+def _fork_lingering_child() -> None:
     """Fork a child that keeps the inherited file descriptors open after this process dies."""
     parent = os.getpid()
     if os.fork() == 0:
         while os.getppid() == parent:
             time.sleep(0.01)
-        time.sleep(OUTLIVES_S)
+        time.sleep(LINGER_S)
         os._exit(0)
 
 
-def _hear(children: dict[int, tuple[int, int]], said: dict[int, bytes], enough: Callable[[], bool]) -> None:
-    until = time.monotonic() + PATIENCE_S
+def _read_output(children: dict[int, tuple[int, int]], output: dict[int, bytes], enough: Callable[[], bool]) -> None:
+    until = time.monotonic() + READ_TIMEOUT_S
     pipes = {pipe: rank for rank, (_, pipe) in children.items()}
     while pipes and not enough() and time.monotonic() < until:
         for pipe in select.select(list(pipes), [], [], 0.1)[0]:
             if part := os.read(pipe, 1 << 16):
-                said[pipes[pipe]] += part
+                output[pipes[pipe]] += part
             else:
                 del pipes[pipe]
 

@@ -22,7 +22,7 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
     return final_parameters(result.run_dir)
 
 
-class Two(nn.Module):
+class TwoOutputBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.a, self.b = nn.Linear(6, 6), nn.Linear(6, 6)
@@ -35,7 +35,7 @@ class MaskedNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.scale = nn.Parameter(torch.ones(6))  # used before the first block and after the last
-        self.blocks = nn.ModuleList([Two() for _ in range(4)])
+        self.blocks = nn.ModuleList([TwoOutputBlock() for _ in range(4)])
         self.end = nn.Linear(6, 1)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -53,7 +53,7 @@ class MaskedBlocks(Regression):
         return MaskedNet()
 
 
-class Attends(nn.Module):
+class Attention(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.project, self.out = nn.Linear(6, 6), nn.Linear(6, 6)
@@ -64,13 +64,13 @@ class Attends(nn.Module):
         return torch.tanh(x + self.out(torch.softmax(weights, -1) @ x))
 
 
-class ByAnother(nn.Module):
+class TensorFactoryNet(nn.Module):
     """Creates tensors from the device, dtype and shape of activations, before, between and after the blocks."""
 
     def __init__(self) -> None:
         super().__init__()
         self.word, self.place = nn.Linear(1, 6), nn.Embedding(6, 6)
-        self.blocks, self.end = nn.ModuleList([Attends() for _ in range(4)]), nn.Linear(6, 1)
+        self.blocks, self.end = nn.ModuleList([Attention() for _ in range(4)]), nn.Linear(6, 1)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         word = self.word(x[:, :, None])
@@ -86,4 +86,4 @@ class ByAnother(nn.Module):
 
 class Idioms(Regression):
     def model(self) -> nn.Module:
-        return ByAnother()
+        return TensorFactoryNet()

@@ -45,13 +45,13 @@ def event(kind: str, at: float, member: int = -1, at_step: int = 0, /, **values:
 
 def tick(at: float, member: int, first: int, losses: list[float | None], **values: Any) -> Event:
     seconds = {"compute_s": 0.1, "exchange_s": 0.02, "wait_s": 0.03, "data_s": 0.01}
-    told = {"first": first, "last": first + len(losses) - 1, "loss": losses, "examples": 60.0, "bytes_sent": 500.0}
-    return event("ticks", at, member, first + len(losses) - 1, **(told | seconds | values))
+    defaults = {"first": first, "last": first + len(losses) - 1, "loss": losses, "examples": 60.0, "bytes_sent": 500.0}
+    return event("ticks", at, member, first + len(losses) - 1, **(defaults | seconds | values))
 
 
 def usage(at: float, member: int, pid: int, **values: Any) -> Event:
-    told = {"pid": pid, "cpu_percent": 90.0, "rss_bytes": 200_000_000, "peak_rss_bytes": 250_000_000}
-    return event("usage", at, member, **(told | values))
+    defaults = {"pid": pid, "cpu_percent": 90.0, "rss_bytes": 200_000_000, "peak_rss_bytes": 250_000_000}
+    return event("usage", at, member, **(defaults | values))
 
 
 def whole_run(workers: int = 2, steps: int = 40, losses: list[float | None] | None = None) -> list[Event]:

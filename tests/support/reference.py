@@ -337,15 +337,15 @@ def train_apart(
         optimizers.append(task.optimizer([p for p in models[-1].parameters() if p.requires_grad]))
         schedules.append(task.schedule(optimizers[-1], steps))
 
-    def drawn_by(rank: int) -> Iterable[np.ndarray]:
+    def batches_of(rank: int) -> Iterable[np.ndarray]:
         sampler = Sampler(len(train), batch, rank, workers, run_seed)
         while True:
             yield sampler.next().indices
 
-    draws = [iter((shares or drawn_by)(rank)) for rank in range(workers)]
+    draws = [iter((shares or batches_of)(rank)) for rank in range(workers)]
     anchor = [p.detach().clone().requires_grad_() for p in models[0].parameters() if p.requires_grad]
     outer_optimizer = torch.optim.SGD(anchor, lr=outer[0], momentum=outer[1], nesterov=outer[2])
-    weights, since = [0.0] * len(models), 0
+    weights, local_steps = [0.0] * len(models), 0
     for step in range(1, steps + 1):
         drawn = [next(d) for d in draws]
         together = step <= start
@@ -360,12 +360,12 @@ def train_apart(
             optimizers[i].step()
             if schedules[i] is not None:
                 schedules[i].step()
-        since += 1
+        local_steps += 1
         if together:
-            weights, since = [0.0] * len(models), 0
+            weights, local_steps = [0.0] * len(models), 0
             for a, p in zip(anchor, (p for p in models[0].parameters() if p.requires_grad), strict=True):
                 a.data.copy_(p.data)
-        elif since == every or step == steps or step in set(meet_at):
+        elif local_steps == every or step == steps or step in set(meet_at):
             for k, a in enumerate(anchor):
                 params = [[p for p in m.parameters() if p.requires_grad][k] for m in models]
                 total = sum(w * (a.data - p.data) for w, p in zip(weights, params, strict=True))
@@ -374,5 +374,5 @@ def train_apart(
             for model in models:
                 for a, p in zip(anchor, (p for p in model.parameters() if p.requires_grad), strict=True):
                     p.data.copy_(a.data)
-            weights, since = [0.0] * len(models), 0
+            weights, local_steps = [0.0] * len(models), 0
     return {n: t.detach() for n, t in models[0].state_dict().items() if t.is_floating_point()}
