@@ -11,6 +11,7 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, ClassVar, Protocol
 
@@ -36,7 +37,7 @@ from weft.data.tables.files import (
 )
 from weft.data.tables.foreign_tables import uncalculated
 from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
-from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, Part, check_length, pieces, record_ends
+from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, RecordSpan, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
 from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
 
@@ -70,7 +71,7 @@ class Scan(msgspec.Struct, frozen=True):
         return FileIndex(path, size, mtime_ns, self.cuts, self.counts, self.content, self.table, checksums)
 
 
-class Block(Protocol):
+class LoadedPart(Protocol):
     """One part of a file, loaded into memory."""
 
     def take(self, rows: Indices) -> Columns: ...
@@ -93,7 +94,7 @@ class Format(ABC):
         """
 
     @abstractmethod
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block: ...
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart: ...
 
     def plain(self, file: BinaryIO, entry: FileIndex) -> BinaryIO:
         """Return the file to pass to ``read``: ``file`` itself, or a decompressed and decoded temporary copy."""
@@ -123,7 +124,7 @@ class Format(ABC):
 
 
 @dataclass(frozen=True)
-class Rows:
+class ArrayRows:
     """An in-memory part of a file, stored as one array or as one array per column."""
 
     columns: Columns
@@ -169,12 +170,12 @@ class Npy(Format):
         counts = _equal_parts(shape[0], max(1, part_bytes // max(row, 1)))
         return Scan({"dtype": dtype.str, "shape": list(shape[1:])}, _offsets(begin, counts, row), counts)
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         dtype = np.dtype(schema["dtype"])
         out = np.empty((entry.counts[part], *schema["shape"]), dtype)
         file.seek(entry.cuts[part])
         _read_into(file, out, entry)
-        return Rows(out if dtype.isnative else out.astype(dtype.newbyteorder("=")))
+        return ArrayRows(out if dtype.isnative else out.astype(dtype.newbyteorder("=")))
 
 
 @dataclass(frozen=True)
@@ -229,11 +230,11 @@ class Windows(Format):
         schema = {"size": self.size, "stride": self.stride}
         return Scan(schema, _offsets(begin, counts, self.stride), counts, content and content.unless_plain())
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         data = np.empty((entry.counts[part] - 1) * self.stride + self.size, np.uint8)
         file.seek(entry.cuts[part])
         _read_into(file, data, entry)
-        return Rows(np.lib.stride_tricks.sliding_window_view(data, self.size)[:: self.stride])
+        return ArrayRows(np.lib.stride_tricks.sliding_window_view(data, self.size)[:: self.stride])
 
 
 @dataclass(frozen=True)
@@ -247,9 +248,9 @@ class Lines(Format):
     encoding: str = AUTO
 
     def options(self, given: Mapping[str, str]) -> Format:
-        if strange := sorted(set(given) - {"encoding"}):
+        if unknown := sorted(set(given) - {"encoding"}):
             raise ConfigError(
-                f"Shards: {strange[0]}= applies only to tables, but these files are read as lines of text. Remove the "
+                f"Shards: {unknown[0]}= applies only to tables, but these files are read as lines of text. Remove the "
                 "option."
             )
         return replace(self, **given) if given else self
@@ -268,13 +269,13 @@ class Lines(Format):
             cuts.append(part.end)
         return Scan({}, cuts, counts, content.unless_plain())
 
-    def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
+    def check(self, data: bytes, part: RecordSpan, text: BinaryIO, path: str) -> int:
         """Validate the lines of one part, and return its number of records."""
         if not is_valid(data):
             raise not_utf8(path, data, lines_before(text, part.begin) + 1)
         return part.lines
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         data = _read_span(file, entry, part)
         ends = np.flatnonzero(np.frombuffer(data, np.uint8) == NEWLINE) + 1
         if data and not data.endswith(b"\n"):
@@ -289,7 +290,7 @@ class Lines(Format):
 class JsonLines(Lines):
     """JSON Lines files. Blank lines are skipped, and invalid JSON is reported before training starts."""
 
-    def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
+    def check(self, data: bytes, part: RecordSpan, text: BinaryIO, path: str) -> int:
         super().check(data, part, text, path)
         try:
             if not has_too_deep_line(data):
@@ -344,7 +345,7 @@ class TextLines:
 # -- formats read with pyarrow
 
 
-class _Table(Format):
+class _ColumnarFormat(Format):
     """Base class for formats with named columns. Numeric columns are read as typed arrays, and others as objects.
 
     The schema maps each column name to a type name. A trailing ``?`` marks an integer or boolean column that has
@@ -376,7 +377,7 @@ class _Table(Format):
 
 
 @dataclass(frozen=True)
-class Csv(_Table):
+class Csv(_ColumnarFormat):
     """The format for delimited text files and spreadsheets.
 
     Args:
@@ -402,9 +403,9 @@ class Csv(_Table):
             raise DataError(
                 f"{path} has more than one column named {shortened(twice)!r}. Give each column a unique name."
             )
-        if strange := sorted(set(self.types) - set(names)):
+        if unknown := sorted(set(self.types) - set(names)):
             raise DataError(
-                f"types= refers to the column {strange[0]!r}, which is not in {path}. Its columns are: "
+                f"types= refers to the column {unknown[0]!r}, which is not in {path}. Its columns are: "
                 f"{shortened(', '.join(names), 200)}."
             )
         types = ColumnTypes(table, self.types, text)
@@ -421,8 +422,8 @@ class Csv(_Table):
         )
         schema = types.result()
         if content.packed == "spreadsheet" and "null" in schema.values() and (why := uncalculated(file)):
-            told = {name: f"{ERROR_PREFIX}{path}: column {name!r} is empty. {why}." for name in schema}
-            schema = {name: told[name] if kind == "null" else kind for name, kind in schema.items()}
+            errors = {name: f"{ERROR_PREFIX}{path}: column {name!r} is empty. {why}." for name in schema}
+            schema = {name: errors[name] if kind == "null" else kind for name, kind in schema.items()}
         return Scan(schema, cuts, counts, content.unless_plain(), kept)
 
     def join_types(self, name: str, one: str, other: str, paths: tuple[str, str]) -> str:
@@ -435,14 +436,14 @@ class Csv(_Table):
     def cure(self, name: str) -> str:
         return f'Specify the type with format=Csv(types={{"{name}": "string"}}).'
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         table = TableFormat(entry.path, **({"columns": list(schema)} | entry.table))
-        span = Part(entry.cuts[part], entry.cuts[part + 1], entry.counts[part])
+        span = RecordSpan(entry.cuts[part], entry.cuts[part + 1], entry.counts[part])
         return TextColumns.read(file, span, table, schema, sum(entry.counts[:part]))
 
 
 @dataclass(frozen=True)
-class Parquet(_Table):
+class Parquet(_ColumnarFormat):
     """The format for Parquet files, which are read one row group at a time.
 
     If a decoded row group is too large for the shuffle buffer, the file is first copied to a temporary file with
@@ -487,7 +488,7 @@ class Parquet(_Table):
         with _parquet_errors(entry.path):
             return temporary(entry.path, lambda out: _write_batches(_parquet(file), out, entry))
 
-    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
+    def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         with _parquet_errors(f"{entry.path}, row group {entry.cuts[part]}"):
             if entry.table:
                 pa = arrow()
@@ -625,25 +626,18 @@ def _arrow_type(name: str) -> Any:
 
 
 def _parquet(file: BinaryIO) -> Any:
-    arrow()
     from pyarrow import parquet
 
     # Without buffering, pyarrow reads a column of an entire row group at once.
     return parquet.ParquetFile(file, buffer_size=CHUNK, pre_buffer=False)
 
 
-class _parquet_errors:
-    def __init__(self, where: str) -> None:
-        self.where = where
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is not None and isinstance(error, (arrow().ArrowException, OSError)):
-            raise DataError(
-                f"{self.where} is corrupt or is not in Parquet format: {error}. Write the file again."
-            ) from error
+@contextmanager
+def _parquet_errors(where: str) -> Iterator[None]:
+    try:
+        yield
+    except (arrow().ArrowException, OSError) as error:
+        raise DataError(f"{where} is corrupt or is not in Parquet format: {error}. Write the file again.") from error
 
 
 # -- helpers

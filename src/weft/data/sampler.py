@@ -28,7 +28,82 @@ class Draw(NamedTuple):
     last: bool  # True for the last step of the epoch
 
 
-class Sampler:
+class ResumableSampler:
+    """Base class that tracks, saves and restores a distributed sampler's position.
+
+    ``partition`` describes how the examples are assigned to ranks. It must not change when a run resumes.
+    """
+
+    #: The remedy in the error for a checkpoint that does not match.
+    _resume_with = "the original value"
+
+    def __init__(self, num_examples: int, batch: int, rank: int, world: int, seed: int, partition: str) -> None:
+        if batch < 1:
+            raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
+        if not 0 <= rank < world:
+            raise ConfigError(
+                f"Rank {rank} is invalid for world size {world}. The rank must be at least 0 and less than the world "
+                "size."
+            )
+        self.num_examples = num_examples
+        self.batch = batch
+        self.rank = rank
+        self.world = world
+        self.seed = seed
+        self._partition = partition
+        self.epoch = 0
+        self._past: list[tuple[int, int]] = []  # (world size, examples consumed) for earlier segments of this epoch
+        self._drawn = 0  # examples consumed in the current segment
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of global batches in an epoch at the current batch size."""
+        return -(-self.num_examples // self.batch)
+
+    @property
+    def epoch_position(self) -> float:
+        """The fractional number of epochs consumed so far."""
+        return self.epoch + (sum(drawn for _, drawn in self._past) + self._drawn) / self.num_examples
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the sampler's position as a JSON-serializable dict, which is the same on every rank.
+
+        ``segments`` has one [world size, examples consumed] pair for each stretch of the current epoch that ran at one
+        world size.
+        """
+        current = [(self.world, self._drawn)] if self._drawn else []
+        return {
+            "num_examples": self.num_examples,
+            "seed": self.seed,
+            "partition": self._partition,
+            "epoch": self.epoch,
+            "segments": [list(segment) for segment in (*self._past, *current)],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from a state saved by any rank.
+
+        The world size and batch size may differ from the saved ones. With a fixed partition, the rest of the epoch is
+        repartitioned for the new world size. Raises ConfigError if the dataset size, seed or partition has changed.
+        """
+        current = self.state_dict()
+        for what in ("num_examples", "seed", "partition"):
+            if state.get(what) != current[what]:
+                raise ConfigError(
+                    f"Cannot resume with {what}={current[what]!r}, because the checkpoint was saved with "
+                    f"{what}={state.get(what)!r}. Resume with {self._resume_with}, or start a new run."
+                )
+        self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
+
+    def _begin(self, epoch: int, segments: list[tuple[int, int]]) -> None:
+        self.epoch = epoch
+        self._past = segments
+        self._drawn = 0
+        if segments and segments[-1][0] == self.world:
+            *self._past, (_, self._drawn) = segments
+
+
+class Sampler(ResumableSampler):
     """A distributed sampler that returns this rank's example indices for each global batch.
 
     All ranks must use the same arguments, except for ``rank``, and call ``next`` once per step. ``batch`` is the global
@@ -53,43 +128,25 @@ class Sampler:
         labels: npt.ArrayLike | None = None,
         keys: npt.ArrayLike | None = None,
     ) -> None:
-        if batch < 1:
-            raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
-        if not 0 <= rank < world:
-            raise ConfigError(
-                f"Rank {rank} is invalid for world size {world}. The rank must be at least 0 and less than the world "
-                "size."
-            )
+        super().__init__(num_examples, batch, rank, world, seed, str(partitioner))
         check_shards(num_examples, world)
-        self.num_examples, self.batch, self.rank, self.world, self.seed = num_examples, batch, rank, world, seed
         self.partitioner = partitioner
         self._labels, self._keys = labels, keys
         self._owner = self._owners(world)
         self._bounds: Sequence[int] = range(world + 1)  # relative start of each rank's part of a global batch
-        self.epoch = 0
-        self._past: list[tuple[int, int]] = []  # (world size, examples consumed) for earlier segments of this epoch
-        self._drawn = 0  # examples consumed in the current segment
         self._order: Indices | None = None  # order of the current segment, computed lazily
-
-    @property
-    def steps_per_epoch(self) -> int:
-        """The number of global batches in an epoch at the current batch size."""
-        return -(-self.num_examples // self.batch)
-
-    @property
-    def epoch_position(self) -> float:
-        """The fractional number of epochs consumed so far."""
-        return self.epoch + (sum(drawn for _, drawn in self._past) + self._drawn) / self.num_examples
 
     def next(self) -> Draw:
         if self._order is None:
             self._order = self._arrange()
-        joined = self._order[self._drawn : self._drawn + self.batch]
-        draw = Draw(self._own(joined), len(joined), self.epoch, self._drawn + len(joined) == len(self._order))
+        global_batch = self._order[self._drawn : self._drawn + self.batch]
+        draw = Draw(
+            self._own(global_batch), len(global_batch), self.epoch, self._drawn + len(global_batch) == len(self._order)
+        )
         if draw.last:
             self._begin(self.epoch + 1, [])
         else:
-            self._drawn += len(joined)
+            self._drawn += len(global_batch)
         return draw
 
     def companion(self, index: int) -> int:
@@ -115,46 +172,15 @@ class Sampler:
             )
         self._bounds = bounds_of(shares, self.world, self.batch)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the sampler's position as a JSON-serializable dict, which is the same on every rank.
-
-        ``segments`` has one [world size, examples consumed] pair for each stretch of the current epoch that ran at one
-        world size.
-        """
-        current = [(self.world, self._drawn)] if self._drawn else []
-        return {
-            "num_examples": self.num_examples,
-            "seed": self.seed,
-            "partition": str(self.partitioner),
-            "epoch": self.epoch,
-            "segments": [list(segment) for segment in (*self._past, *current)],
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from a state saved by any rank.
-
-        The world size and batch size may differ from the saved ones. With a fixed partition, the rest of the epoch is
-        repartitioned for the new world size. Raises ConfigError if the dataset size, seed or partition has changed.
-        """
-        mine = self.state_dict()
-        for what in ("num_examples", "seed", "partition"):
-            if state[what] != mine[what]:
-                raise ConfigError(
-                    f"Cannot resume with {what}={mine[what]!r}, because the checkpoint was saved with "
-                    f"{what}={state[what]!r}. Resume with the original value, or start a new run."
-                )
-        self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
-
     def _begin(self, epoch: int, segments: list[tuple[int, int]]) -> None:
-        self.epoch, self._past, self._drawn, self._order = epoch, segments, 0, None
-        if segments and segments[-1][0] == self.world:
-            *self._past, (_, self._drawn) = segments
+        super()._begin(epoch, segments)
+        self._order = None
 
-    def _own(self, joined: Indices) -> Indices:
+    def _own(self, global_batch: Indices) -> Indices:
         if self._owner is None:
-            begin, end = part_of(len(joined), self._bounds, self.rank)
-            return joined[begin:end]
-        own: Indices = joined[self._owner[joined] == self.rank]
+            begin, end = part_of(len(global_batch), self._bounds, self.rank)
+            return global_batch[begin:end]
+        own: Indices = global_batch[self._owner[global_batch] == self.rank]
         return own
 
     def _owners(self, world: int) -> Indices | None:

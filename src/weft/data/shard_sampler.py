@@ -8,27 +8,27 @@ memory only for the parts that are currently being shuffled.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from weft.data.partition import Indices
-from weft.data.sampler import Draw, opposite
+from weft.data.sampler import Draw, ResumableSampler, opposite
 from weft.data.seeding import keyed
 from weft.data.shards import GROUP, Index
 from weft.errors import ConfigError, DataError
 
 
-class Group(NamedTuple):
+class ShuffleGroup(NamedTuple):
     """A set of file parts whose records are shuffled together. ``drawn`` counts the records already consumed."""
 
     parts: tuple[int, ...]
     drawn: int
 
 
-class ShardSampler:
+class ShardSampler(ResumableSampler):
     """A distributed sampler that returns this rank's record indices for each global batch of a ``Shards`` dataset.
 
     All ranks must use the same arguments, except for ``rank``, and call ``next`` once per step. Each global batch is
@@ -41,26 +41,16 @@ class ShardSampler:
     Raises DataError if there are more ranks than shards.
     """
 
+    _resume_with = "the same files, seed, split and buffer_mb"
+
     def __init__(self, index: Index, batch: int, rank: int, world: int, seed: int) -> None:
-        if batch < 1:
-            raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
-        if not 0 <= rank < world:
-            raise ConfigError(
-                f"Rank {rank} is invalid for world size {world}. The rank must be at least 0 and less than the world "
-                "size."
-            )
-        self.batch, self.rank, self.world, self.seed = batch, rank, world, seed
+        # The hash of the index detects a resume with different files.
+        super().__init__(index.num_records, batch, rank, world, seed, f"shards {index.digest()}")
         self._shards, self._sizes = index.shards(), index.part_sizes()
         check_enough_shards(index, world)
         self._first = np.cumsum([0, *self._sizes])  # index of each part's first record
-        self.num_examples = int(self._first[-1])
-        self._digest = index.digest()
-        self._drawn = self._own_drawn = 0  # records consumed in the current segment, by all ranks and by this one
+        self._own_drawn = 0  # records that this rank has consumed in the current segment
         self._begin(0, [])
-
-    @property
-    def steps_per_epoch(self) -> int:
-        return -(-self.num_examples // self.batch)
 
     def next(self) -> Draw:
         if self._groups is None:
@@ -92,81 +82,60 @@ class ShardSampler:
 
     def owned(self) -> list[int]:
         """Return the number of records that each rank reads in a full epoch."""
-        return [sum(size for size, _ in hand) for hand in assign_to_ranks(self._pieces([], self._shards), self.world)]
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the sampler's position, in the same format as ``Sampler.state_dict``.
-
-        The ``partition`` entry holds a hash of the file index, so that resuming with different files is detected.
-        """
-        current = [(self.world, self._drawn)] if self._drawn else []
-        return {
-            "num_examples": self.num_examples,
-            "seed": self.seed,
-            "partition": f"shards {self._digest}",
-            "epoch": self.epoch,
-            "segments": [list(segment) for segment in (*self._past, *current)],
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from a state saved by any rank. The world size and batch size may differ from the saved ones."""
-        mine = self.state_dict()
-        for what in ("num_examples", "seed", "partition"):
-            if state.get(what) != mine[what]:
-                raise ConfigError(
-                    f"Cannot resume with {what}={mine[what]!r}, because the checkpoint was saved with "
-                    f"{what}={state.get(what)!r}. Resume with the same files, seed, split and buffer_mb, or start a "
-                    "new run."
-                )
-        self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
+        return [
+            sum(size for size, _ in assigned)
+            for assigned in assign_to_ranks(self._pieces([], self._shards), self.world)
+        ]
 
     def _begin(self, epoch: int, segments: list[tuple[int, int]]) -> None:
-        self.epoch, self._past, self._drawn = epoch, segments, 0
-        self._groups: list[Group] | None = None  # this rank's groups in the current segment, computed lazily
-        if segments and segments[-1][0] == self.world:
-            *self._past, (_, self._drawn) = segments
+        super()._begin(epoch, segments)
+        self._groups: list[ShuffleGroup] | None = None  # this rank's groups in the current segment, computed lazily
 
     def _arrange(self) -> None:
         """Work out which records this rank has left to read, by replaying the epoch at each earlier world size."""
         self._place = keyed(self.seed, "parts", self.epoch).permutation(len(self._sizes))  # position of each part
-        begun: list[Group] = []
+        begun: list[ShuffleGroup] = []
         fresh: Sequence[Sequence[int]] = self._shards
         for world, drawn in self._past:
             begun, fresh = self._rest(self._groups_by_rank(begun, fresh, world), drawn)
-        hands = self._groups_by_rank(begun, fresh, self.world)
-        self._owned = [sum(map(self._remaining, groups)) for groups in hands]
+        assignments = self._groups_by_rank(begun, fresh, self.world)
+        self._owned = [sum(map(self._remaining, groups)) for groups in assignments]
         self._left = sum(self._owned)
-        self._groups = hands[self.rank]
+        self._groups = assignments[self.rank]
         self._next_group, self._order, self._at = 0, np.empty(0, np.int64), 0
         self._own_drawn = apportion(self._owned, self._drawn)[self.rank]
         self._skip(self._own_drawn)
 
-    def _pieces(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]]) -> list[tuple[int, Group]]:
+    def _pieces(self, begun: Sequence[ShuffleGroup], fresh: Sequence[Sequence[int]]) -> list[tuple[int, ShuffleGroup]]:
         """Return the remaining work as (number of records, group) pairs that can each be assigned to one rank.
 
         Args:
             begun: Groups that have been partly consumed.
             fresh: The unread parts of each shard.
         """
-        pieces = [*begun, *(Group(tuple(parts), 0) for parts in fresh)]
+        pieces = [*begun, *(ShuffleGroup(tuple(parts), 0) for parts in fresh)]
         return [(self._remaining(piece), piece) for piece in pieces]
 
-    def _groups_by_rank(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]], world: int) -> list[list[Group]]:
+    def _groups_by_rank(
+        self, begun: Sequence[ShuffleGroup], fresh: Sequence[Sequence[int]], world: int
+    ) -> list[list[ShuffleGroup]]:
         """Assign the remaining work to ranks, and return each rank's groups in reading order.
 
         A rank first finishes its partly consumed groups, and then reads its other parts in random order.
         """
-        hands: list[list[Group]] = []
-        for hand in assign_to_ranks(self._pieces(begun, fresh), world):
+        assignments: list[list[ShuffleGroup]] = []
+        for assigned in assign_to_ranks(self._pieces(begun, fresh), world):
             parts = sorted(
-                (p for _, piece in hand if not piece.drawn for p in piece.parts), key=self._place.__getitem__
+                (p for _, piece in assigned if not piece.drawn for p in piece.parts), key=self._place.__getitem__
             )
-            groups = [piece for _, piece in hand if piece.drawn]
-            groups += [Group(tuple(parts[k : k + GROUP]), 0) for k in range(0, len(parts), GROUP)]
-            hands.append(groups)
-        return hands
+            groups = [piece for _, piece in assigned if piece.drawn]
+            groups += [ShuffleGroup(tuple(parts[k : k + GROUP]), 0) for k in range(0, len(parts), GROUP)]
+            assignments.append(groups)
+        return assignments
 
-    def _rest(self, hands: Sequence[Sequence[Group]], drawn: int) -> tuple[list[Group], list[list[int]]]:
+    def _rest(
+        self, assignments: Sequence[Sequence[ShuffleGroup]], drawn: int
+    ) -> tuple[list[ShuffleGroup], list[list[int]]]:
         """Compute which records are still unread after all ranks together have consumed ``drawn`` records.
 
         Args:
@@ -176,21 +145,21 @@ class ShardSampler:
         Returns:
             The groups that are partly consumed, and the unread parts of each shard that has any.
         """
-        begun: list[Group] = []
+        begun: list[ShuffleGroup] = []
         untouched: set[int] = set()
-        counts = apportion([sum(map(self._remaining, groups)) for groups in hands], drawn)
-        for groups, count in zip(hands, counts, strict=True):
+        counts = apportion([sum(map(self._remaining, groups)) for groups in assignments], drawn)
+        for groups, count in zip(assignments, counts, strict=True):
             for group in groups:
                 here = min(count, self._remaining(group))
                 count -= here
                 if group.drawn + here == 0:
                     untouched.update(group.parts)
                 elif here < self._remaining(group):
-                    begun.append(Group(group.parts, group.drawn + here))
+                    begun.append(ShuffleGroup(group.parts, group.drawn + here))
         fresh = [[part for part in parts if part in untouched] for parts in self._shards]
         return begun, [parts for parts in fresh if parts]
 
-    def _remaining(self, group: Group) -> int:
+    def _remaining(self, group: ShuffleGroup) -> int:
         return sum(self._sizes[part] for part in group.parts) - group.drawn
 
     def _take(self, count: int) -> Indices:
@@ -235,18 +204,18 @@ def check_enough_shards(index: Index, world: int) -> None:
     )
 
 
-def assign_to_ranks(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[int, Group]]]:
+def assign_to_ranks(pieces: Sequence[tuple[int, ShuffleGroup]], world: int) -> list[list[tuple[int, ShuffleGroup]]]:
     """Balance (size, group) pairs across ranks, by giving the largest remaining one to the least loaded rank.
 
     The maximum load is at most 4/3 of the optimum (Graham 1969).
     """
-    hands: list[list[tuple[int, Group]]] = [[] for _ in range(world)]
+    assignments: list[list[tuple[int, ShuffleGroup]]] = [[] for _ in range(world)]
     loads = [(0, rank) for rank in range(world)]  # a heap
     for piece in sorted(pieces, key=lambda piece: -piece[0]):
         load, rank = loads[0]
-        hands[rank].append(piece)
+        assignments[rank].append(piece)
         heapq.heapreplace(loads, (load + piece[0], rank))
-    return hands
+    return assignments
 
 
 def apportion(sizes: Sequence[int], drawn: int) -> list[int]:

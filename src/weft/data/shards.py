@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 import msgspec
 import numpy as np
 
-from weft.data.formats import BY_SUFFIX, Block, FileIndex, Format, Scan
+from weft.data.formats import BY_SUFFIX, FileIndex, Format, LoadedPart, Scan
 from weft.data.mirrors import Locations, MirroredFile, Paths, Warn, as_list, scan_copies
 from weft.data.partition import Indices
 from weft.data.tables.columns import Columns, Lazy
@@ -141,18 +141,19 @@ class Shards:
         self.locations = Locations(self.paths, others) if others else None
         self.format, self.transform, self.batch_transform = format, transform, batch_transform
         self.split, self.buffer_bytes = split, int(buffer_mb * MB)
-        said = {
+        given = {
             "encoding": encoding,
             "separator": separator,
             "decimal": decimal,
             "header": str(header),
             "footer": str(footer),
         }
-        self._said = {name: value for name, value in said.items() if value != AUTO} | (
+        self._options = {name: value for name, value in given.items() if value != AUTO} | (
             {"sheet": sheet} if sheet else {}
         )
-        stated = TableOptions(**self._said)
-        self._said = {name: getattr(stated, name) for name in self._said}  # normalized, e.g. windows-1252 to cp1252
+        stated = TableOptions(**self._options)
+        # Normalize the values, for example windows-1252 to cp1252.
+        self._options = {name: getattr(stated, name) for name in self._options}
 
     def files(self) -> list[str]:
         """Expand ``paths`` into a list of files.
@@ -222,7 +223,7 @@ class Shards:
         return index
 
     def _scan_file(self, path: str) -> tuple[str, Scan, FileIndex]:
-        with open_shard(path) as file:
+        with open_file(path) as file:
             stat = os.fstat(file.fileno())
             scan = self._scan_open(file, path)
         return path, scan, scan.entry(path, stat.st_size, stat.st_mtime_ns)
@@ -262,10 +263,10 @@ class Shards:
                     f"records. Resume with {what}={old:g}, or start a new run."
                 )
         for file in known.files:
-            for option, said in self._said.items():
-                if (began := recorded_option(file, option)) not in ("", said):
+            for option, given in self._options.items():
+                if (began := recorded_option(file, option)) not in ("", given):
                     raise ConfigError(
-                        f"Shards: {option}={said!r} cannot be used, because the run started reading {file.path} with "
+                        f"Shards: {option}={given!r} cannot be used, because the run started reading {file.path} with "
                         f"{option}={began!r}. Remove the option, or start a new run."
                     )
             if known.has_checksums:
@@ -289,7 +290,7 @@ class Shards:
                 "paths, or start a new run."
             )
         for file in () if known.has_checksums else known.files:
-            with open_shard(file.path) as opened:
+            with open_file(file.path) as opened:
                 check_unchanged(opened, file)
         return known
 
@@ -302,12 +303,12 @@ class Shards:
         if entry.checksums is not None:
             yield io.BufferedReader(MirroredFile(entry, self._copies(entry.path), failed, warn))
             return
-        with open_shard(entry.path) as file:
+        with open_file(entry.path) as file:
             check_unchanged(file, entry)
             yield file
 
     def _format(self, paths: Sequence[str]) -> Format:
-        return (self.format or self._format_by_name(paths)).options(self._said)
+        return (self.format or self._format_by_name(paths)).options(self._options)
 
     def _format_by_name(self, paths: Sequence[str]) -> Format:
         suffixes = sorted({Path(uncompressed_name(path)).suffix.lower() for path in paths})
@@ -339,12 +340,12 @@ class Reader:
         self.shards, self.index, self.warn = shards, index, warn
         self._failed: set[str] = set()
         if index.has_checksums and shards.format is None:  # the first copy of a ZIP archive may not be readable
-            self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._said)
+            self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._options)
         else:
             self.format = shards._format([file.path for file in index.files])
         self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) index of each part's first record
         self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
-        self._blocks: OrderedDict[int, Block] = OrderedDict()  # most recently used last
+        self._blocks: OrderedDict[int, LoadedPart] = OrderedDict()  # most recently used last
         self._unpacked: dict[tuple[int, str], BinaryIO] = {}  # keyed by PID, because forks would share the file offset
 
     def __len__(self) -> int:
@@ -395,7 +396,7 @@ class Reader:
                 return f"{self.index.files[which].path}, record {place}, has no value in column {name!r}"
         return ""
 
-    def _block(self, part: int) -> Block:
+    def _block(self, part: int) -> LoadedPart:
         if part in self._blocks:
             self._blocks.move_to_end(part)
             return self._blocks[part]
@@ -410,9 +411,6 @@ class Reader:
             block = self.format.read(plain, entry, part - int(self._file_first[which]), self.index.schema)
         self._blocks[part] = block
         return block
-
-
-open_shard = open_file
 
 
 def check_files_exist(paths: str) -> None:

@@ -22,6 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -57,24 +58,21 @@ class Outcome:
         return self.value
 
 
-class Run(Protocol):
+class RankRunner(Protocol):
     #: Whether ranks are processes, which tests can kill or stop.
     processes: bool
 
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]: ...
 
 
-Make = Callable[[int], Run]
+Make = Callable[[int], RankRunner]
 #: (rank, world, result of prepare, deadline_s) -> the rank's link
 Connect = Callable[[int, int, Any, float], Link]
 Prepare = Callable[[int], Any]
 
 
 def in_threads(connect: Connect, prepare: Prepare = lambda world: None) -> Make:
-    def make(world: int) -> Run:
-        return _Threads(connect, prepare, world)
-
-    return make
+    return partial(_Threads, connect, prepare)
 
 
 def in_processes(
@@ -88,10 +86,7 @@ def in_processes(
         clean_up: Function that the parent calls with ``shared`` after all ranks have exited.
     """
 
-    def make(world: int) -> Run:
-        return _Processes(connect, prepare, clean_up, world)
-
-    return make
+    return partial(_Processes, connect, prepare, clean_up)
 
 
 def _outcome(fn: Callable[[Link], Any], connect: Callable[[], Link]) -> Outcome:
@@ -105,20 +100,21 @@ def _outcome(fn: Callable[[Link], Any], connect: Callable[[], Link]) -> Outcome:
         return Outcome(error=error)
 
 
+@dataclass
 class _Threads:
+    connect: Connect
+    prepare: Prepare
+    world: int
     processes = False
 
-    def __init__(self, connect: Connect, prepare: Prepare, world: int) -> None:
-        self._connect, self._prepare, self._world = connect, prepare, world
-
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
-        shared = self._prepare(self._world)
-        outcomes = [Outcome(error=TimeoutError("The rank hung.")) for _ in range(self._world)]
+        shared = self.prepare(self.world)
+        outcomes = [Outcome(error=TimeoutError("The rank hung.")) for _ in range(self.world)]
 
-        def go(rank: int) -> None:
-            outcomes[rank] = _outcome(fn, lambda: self._connect(rank, self._world, shared, deadline_s))
+        def run_rank(rank: int) -> None:
+            outcomes[rank] = _outcome(fn, lambda: self.connect(rank, self.world, shared, deadline_s))
 
-        threads = [threading.Thread(target=go, args=(rank,), daemon=True) for rank in range(self._world)]
+        threads = [threading.Thread(target=run_rank, args=(rank,), daemon=True) for rank in range(self.world)]
         until = time.monotonic() + deadline_s + GRACE_S
         for thread in threads:
             thread.start()
@@ -127,17 +123,19 @@ class _Threads:
         return outcomes
 
 
+@dataclass
 class _Processes:
+    connect: Connect
+    prepare: Prepare
+    clean_up: Callable[[Any], None]
+    world: int
     processes = True
 
-    def __init__(self, connect: Connect, prepare: Prepare, clean_up: Callable[[Any], None], world: int) -> None:
-        self._connect, self._prepare, self._clean_up, self._world = connect, prepare, clean_up, world
-
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
-        shared = self._prepare(self._world)
+        shared = self.prepare(self.world)
         children: dict[int, tuple[int, int]] = {}  # rank -> (pid, read end of its result pipe)
         try:
-            for rank in range(self._world):
+            for rank in range(self.world):
                 children[rank] = self._fork(fn, rank, shared, deadline_s)
             return self._collect(children, time.monotonic() + deadline_s + GRACE_S)
         finally:
@@ -145,7 +143,7 @@ class _Processes:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
                 os.close(pipe)
-            self._clean_up(shared)
+            self.clean_up(shared)
 
     def _fork(self, fn: Callable[[Link], Any], rank: int, shared: Any, deadline_s: float) -> tuple[int, int]:
         read_end, write_end = os.pipe()
@@ -156,7 +154,7 @@ class _Processes:
             gc.freeze()  # finalizing inherited objects, such as process groups, may wait for the parent's threads
             torch.set_num_threads(1)  # the parent's thread pool does not survive the fork
             faulthandler.register(signal.SIGUSR1, file=2)  # dump the stack on request if the rank hangs
-            outcome = _outcome(fn, lambda: self._connect(rank, self._world, shared, deadline_s))
+            outcome = _outcome(fn, lambda: self.connect(rank, self.world, shared, deadline_s))
             with os.fdopen(write_end, "wb") as pipe:
                 pipe.write(pickle.dumps(outcome))
         finally:
@@ -241,10 +239,10 @@ def assert_reduced(
     result: torch.Tensor, shape: tuple[int, ...], dtype: torch.dtype, world: int, op: Op, key: int = 0
 ) -> None:
     assert (tuple(result.shape), result.dtype) == (shape, dtype)
-    truth = expected(shape, dtype, world, op, key)
+    reference = expected(shape, dtype, world, op, key)
     # The tolerance is absolute, because rounding error scales with the terms of a sum, which may cancel.
     tolerance = _EPS.get(dtype, 0.0) * world * 5 if op == "sum" else 0.0
-    torch.testing.assert_close(result.double(), truth, rtol=0, atol=tolerance)
+    torch.testing.assert_close(result.double(), reference, rtol=0, atol=tolerance)
 
 
 def _bits(tensors: Sequence[torch.Tensor]) -> list[bytes]:
@@ -280,11 +278,11 @@ def all_reduce_in_place(make: Make, world: int) -> None:
             around = torch.full((rows + 2, 90), 7.0)
             inside = around[1:-1, 1:-1]
             inside.copy_(contribution((rows, 88), torch.float32, link.rank))
-            turned = contribution((7, rows), torch.float32, link.rank, 1).t()
+            transposed = contribution((7, rows), torch.float32, link.rank, 1).t()
             leaf = contribution((rows,), torch.float32, link.rank, 2).requires_grad_()
-            link.all_reduce([inside, turned, leaf])
+            link.all_reduce([inside, transposed, leaf])
             assert_reduced(inside.clone(), (rows, 88), torch.float32, link.world, "sum")
-            assert_reduced(turned.t(), (7, rows), torch.float32, link.world, "sum", 1)
+            assert_reduced(transposed.t(), (7, rows), torch.float32, link.world, "sum", 1)
             assert_reduced(leaf.detach(), (rows,), torch.float32, link.world, "sum", 2)
             edge = torch.cat([around[0], around[-1], around[:, 0], around[:, -1]])
             assert (edge == 7.0).all()
@@ -363,9 +361,9 @@ def reduce_scatter_equals_one_process(make: Make, world: int) -> None:
             link.reduce_scatter(again, given)
             assert torch.equal(given, kept)
             assert _bits([mine]) == _bits([again])
-            truth = expected((link.world, numel), dtype, link.world, "sum", key)[link.rank]
+            reference = expected((link.world, numel), dtype, link.world, "sum", key)[link.rank]
             tolerance = _EPS.get(dtype, 0.0) * link.world * 5
-            torch.testing.assert_close(mine.double(), truth, rtol=0, atol=tolerance)
+            torch.testing.assert_close(mine.double(), reference, rtol=0, atol=tolerance)
 
     _values(make(world)(fn))
 
@@ -380,8 +378,8 @@ def neighbours_mix(make: Make, world: int) -> None:
         takes = {link.rank: 0.25} | ({before: 0.75} if link.world > 1 else {})
         link.mix(buffers, takes, [after] if link.world > 1 else [])
         for key, (result, (shape, dtype)) in enumerate(zip(buffers, shapes, strict=True)):
-            truth = sum(weight * contribution(shape, dtype, k, key).double() for k, weight in takes.items())
-            torch.testing.assert_close(result.double(), truth, rtol=0, atol=_EPS.get(dtype, 0.0) * 20)
+            reference = sum(weight * contribution(shape, dtype, k, key).double() for k, weight in takes.items())
+            torch.testing.assert_close(result.double(), reference, rtol=0, atol=_EPS.get(dtype, 0.0) * 20)
         own = [contribution((1000,), torch.float32, link.rank)]
         link.mix(
             own, dict.fromkeys(range(link.world), 1 / link.world), [k for k in range(link.world) if k != link.rank]
@@ -412,22 +410,22 @@ def barrier_waits_for_all(make: Make, world: int) -> None:
     def fn(link: Link) -> tuple[float, float]:
         link.barrier()
         time.sleep(0.05 * link.rank)
-        came = time.monotonic()
+        arrived = time.monotonic()
         link.barrier()
-        return came, time.monotonic()
+        return arrived, time.monotonic()
 
     times = _values(make(world)(fn))
-    assert max(came for came, _ in times) <= min(left for _, left in times)
+    assert max(arrived for arrived, _ in times) <= min(left for _, left in times)
 
 
 def many_calls_in_sequence(make: Make, world: int) -> None:
     """Check that a random sequence of collectives with random delays never mixes up data between calls."""
 
     def fn(link: Link) -> None:
-        dice = torch.Generator().manual_seed(17)  # the same on all ranks
+        shared = torch.Generator().manual_seed(17)  # the same on all ranks
         own = torch.Generator().manual_seed(link.rank)
         for key in range(150):
-            kind, size = (int(torch.randint(0, n, (), generator=dice)) for n in (4, 3000))
+            kind, size = (int(torch.randint(0, n, (), generator=shared)) for n in (4, 3000))
             if int(torch.randint(0, 20, (), generator=own)) == 0:
                 time.sleep(0.002)
             if kind == 0:
@@ -449,7 +447,7 @@ def many_calls_in_sequence(make: Make, world: int) -> None:
     _values(make(world)(fn))
 
 
-def _refuses(call: Callable[[], Any]) -> bool:
+def _is_rejected(call: Callable[[], Any]) -> bool:
     try:
         call()
     except CommError as error:
@@ -462,8 +460,8 @@ def messages_go_one_way(make: Make, world: int) -> None:
 
     def fn(link: Link) -> None:
         if link.world != 2:
-            assert _refuses(link.receive)
-            assert _refuses(lambda: link.send(torch.zeros(3, dtype=torch.uint8)))
+            assert _is_rejected(link.receive)
+            assert _is_rejected(lambda: link.send(torch.zeros(3, dtype=torch.uint8)))
             link.barrier()
             return
         for sender in (0, 1, 0):

@@ -35,7 +35,7 @@ from weft.data.tables.layout import (
     split,
 )
 from weft.data.tables.number_format import NotNumber, numbers
-from weft.data.tables.records import Part
+from weft.data.tables.records import RecordSpan
 from weft.errors import DataError
 from weft.machine.linux import allowed_cpus
 
@@ -110,18 +110,18 @@ class ColumnTypes:
         self.missing: set[str] = set()
         self.filled = dict.fromkeys(self.kinds, 0)
         self.strange = dict.fromkeys(self.kinds, 0)
-        self.examples: dict[str, tuple[Part, str]] = {}
+        self.examples: dict[str, tuple[RecordSpan, str]] = {}
         self.not_utf8: dict[str, str] = {}
         self._has_long = False  # whether any integer reaches EXACT
         self._codes = codes(table.separator)
 
-    def learn(self, parts: Iterable[Part]) -> Iterator[tuple[Part, int]]:
+    def learn(self, parts: Iterable[RecordSpan]) -> Iterator[tuple[RecordSpan, int]]:
         """Infer the column types from ``parts``, and yield each part together with its number of records.
 
         The parts are parsed in a thread pool, because parsing takes most of the time and releases the GIL.
         """
         threads = min(MAX_SCAN_THREADS, allowed_cpus())
-        waiting: deque[tuple[Part, Future[tuple[int, dict[str, PartType]]]]] = deque()
+        waiting: deque[tuple[RecordSpan, Future[tuple[int, dict[str, PartType]]]]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for number, part in enumerate(parts):
                 if number < FIRST:  # the first parts establish the types that the fast path expects
@@ -134,7 +134,7 @@ class ColumnTypes:
             for part, looked in waiting:
                 yield part, self._merge(part, *looked.result())
 
-    def inspect_part(self, part: Part) -> tuple[int, dict[str, PartType]]:
+    def inspect_part(self, part: RecordSpan) -> tuple[int, dict[str, PartType]]:
         """Return the part's number of records, and the type of each column that is not yet known to be text."""
         open_ones = {name: kind for name, kind in self.kinds.items() if kind != "string"}
         data = part.read(self.file)
@@ -147,7 +147,9 @@ class ColumnTypes:
         records = records_in(data, part, self.table, self.file)
         return records.num_rows, {name: classify(records[name], self.table.decimal) for name in open_ones}
 
-    def _parse_numeric(self, data: bytes, part: Part, kinds: dict[str, str]) -> tuple[int, dict[str, PartType]] | None:
+    def _parse_numeric(
+        self, data: bytes, part: RecordSpan, kinds: dict[str, str]
+    ) -> tuple[int, dict[str, PartType]] | None:
         """Try the fast path: parse the part with the numeric column types inferred so far. Return None on failure."""
         import pyarrow as pa
         from pyarrow import compute as pc
@@ -168,7 +170,7 @@ class ColumnTypes:
             found[name] = PartType(kind if num else "null", column.null_count > 0, num)
         return parsed.table.num_rows, found
 
-    def _merge(self, part: Part, count: int, found: Mapping[str, PartType]) -> int:
+    def _merge(self, part: RecordSpan, count: int, found: Mapping[str, PartType]) -> int:
         for name, now in found.items():
             before = self.kinds[name]
             if now.missing:
@@ -198,7 +200,7 @@ class ColumnTypes:
             why = self._strange(name) if name in self.examples else self.table.doubts.get(name, "")
         return ERROR_PREFIX + why if why else kind
 
-    def _check_utf8(self, data: bytes, part: Part) -> None:
+    def _check_utf8(self, data: bytes, part: RecordSpan) -> None:
         if is_valid(data):
             return
         columns = _parse_text(data, part, self.table, self.file).table
@@ -248,7 +250,7 @@ def codes(separator: str) -> str:
     return rf'(^|["\n{separator}])([+-]?0[0-9]+|[0-9]+E[0-9]+)(["\r\n{separator}]|$)'
 
 
-def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *only: str) -> Any:
+def records_in(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryIO, *only: str) -> Any:
     """Parse a part into an Arrow table of strings, limited to the columns in ``only`` if any are given.
 
     Raises DataError if a record has the wrong number of cells or invalid quoting.
@@ -273,7 +275,7 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
     return parsed.table
 
 
-def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: BinaryIO) -> None:
+def check_stray_quotes(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryIO) -> None:
     """Raise DataError if stray quotation marks join several lines that each look like a record into a single one.
 
     This happens in files that were written without quoting. A legitimate multi-line value can contain commas too, so
@@ -304,7 +306,7 @@ def _has_numbers(rows: list[list[bytes]]) -> bool:
     return any(all(re.fullmatch(rb"\s*-?\d[\d.]*\s*", cell) for cell in column) for column in zip(*rows, strict=True))
 
 
-def _parse_text(data: bytes, part: Part, table: TableFormat, file: BinaryIO, only: Iterable[str] = ()) -> Parsed:
+def _parse_text(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryIO, only: Iterable[str] = ()) -> Parsed:
     import pyarrow as pa
 
     try:
@@ -339,7 +341,9 @@ class TextColumns:
         self._arrays: dict[str, npt.NDArray[Any]] = {}
 
     @classmethod
-    def read(cls, file: BinaryIO, part: Part, table: TableFormat, schema: Mapping[str, str], first: int) -> TextColumns:
+    def read(
+        cls, file: BinaryIO, part: RecordSpan, table: TableFormat, schema: Mapping[str, str], first: int
+    ) -> TextColumns:
         """Read and parse one part of ``file``. ``first`` is the number of records that precede the part."""
         import pyarrow as pa
 

@@ -119,7 +119,7 @@ class TableFormat:
         return replace(self, columns=[str(k) for k in range(len(self.columns))])
 
 
-class Row(NamedTuple):
+class SampledRow(NamedTuple):
     begin: int
     end: int
     line: int
@@ -207,7 +207,7 @@ def split(text: str, separator: str) -> list[str]:
     return [cell.strip() for cell in cells]
 
 
-def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
+def _without_comment_signs(rows: list[SampledRow], separator: str) -> list[list[str]]:
     """Split the rows into cells, after removing comment markers such as ``#`` from the leading rows.
 
     NumPy and other programs write the header as a comment, sometimes with spaces instead of ``separator`` between the
@@ -226,7 +226,7 @@ def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
     return plain + cells[num:]
 
 
-def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, path: str) -> list[str]:
+def _one_word_each(cells: list[str], row: SampledRow, names: list[str], header: str, path: str) -> list[str]:
     """Check that the header of a space-separated table has at most one word per column, and return ``names``.
 
     Extra words mean that a name contains a space, so names cannot be matched to columns. This raises DataError, unless
@@ -243,7 +243,7 @@ def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, pa
     )
 
 
-def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
+def _check_quotes(rows: list[SampledRow], separator: str, path: str) -> None:
     """Raise DataError if a stray quote has merged several lines into one row."""
     for row in rows:
         if (
@@ -261,7 +261,7 @@ def quoting_error(path: str, first: int, last: int) -> DataError:
     )
 
 
-def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
+def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledRow]:
     """Return up to ``SAMPLE`` non-blank rows from the start of the file."""
     begin = text_start(file)
     file.seek(begin)
@@ -272,7 +272,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
             break
         size = len(data)  # the row is incomplete, so double the amount read
     whole = begin + len(data) == os.fstat(file.fileno()).st_size
-    rows: list[Row] = []
+    rows: list[SampledRow] = []
     start, line, first_line = 0, 1, 1
     while start < len(data) and len(rows) < SAMPLE:
         stop, quotes = start, 0
@@ -289,14 +289,14 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
             break
         text = decoded(data[start:stop])
         if text.strip():
-            rows.append(Row(begin + start, begin + stop, first_line, text))
+            rows.append(SampledRow(begin + start, begin + stop, first_line, text))
         start, first_line = stop, line
     if not rows:
         raise DataError(f"{path} is empty: it contains only blank lines.")
     return rows
 
 
-def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row], str]:
+def _stated_separator(rows: list[SampledRow], options: TableOptions) -> tuple[list[SampledRow], str]:
     """Determine the separator from the user's options, or else from an Excel-style ``sep=;`` first line.
 
     Returns the rows without that line, and the separator, which is ``AUTO`` if neither source specifies it.
@@ -310,7 +310,7 @@ def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row]
 # -- separator
 
 
-def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) -> tuple[str, str]:
+def _split_or_decimal(rows: list[SampledRow], separator: str, decimal: str, path: str) -> tuple[str, str]:
     """Return the column separator and the decimal separator, detecting the former if it is ``AUTO``.
 
     ``decimal`` is returned unchanged, unless the table turns out to be a single column of numbers with decimal commas.
@@ -328,7 +328,7 @@ def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) 
     return best, decimal
 
 
-def _score(rows: list[Row], separator: str) -> float:
+def _score(rows: list[SampledRow], separator: str) -> float:
     """Score a candidate separator from 0 to 1.
 
     The score is high if most rows split into the same number of cells, and few cells contain another separator.
@@ -344,7 +344,7 @@ def _score(rows: list[Row], separator: str) -> float:
     return num / len(rows) * (1 - unclean / len(some))
 
 
-def _separator_from_header(rows: list[Row], best: str, candidates: list[str]) -> str:
+def _separator_from_header(rows: list[SampledRow], best: str, candidates: list[str]) -> str:
     """Use the header to double-check the highest-scoring separator, ``best``, and return the separator to use.
 
     Another candidate is preferred only if it splits the header and the records into the same number of cells, and there
@@ -370,11 +370,11 @@ def _splits_evenly(cells: list[list[str]]) -> bool:
     return width > 1 and sum(len(row) == width for row in cells) >= MOSTLY * len(cells)
 
 
-def _is_followed_by_space(rows: list[Row], separator: str) -> bool:
+def _is_followed_by_space(rows: list[SampledRow], separator: str) -> bool:
     return all(row.text.count(separator) == row.text.count(separator + " ") for row in rows)
 
 
-def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
+def _one_column_of_decimals(rows: list[SampledRow], path: str) -> bool:
     """Return True if rows such as ``97,00`` are one number with a decimal comma rather than two columns.
 
     The evidence is a header without a comma, rows without one, or leading zeros as in ``97,05``. Raises DataError if
@@ -404,7 +404,7 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
     )
 
 
-def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) -> None:
+def _check_row_names(cells: list[list[str]], row: SampledRow, width: int, path: str) -> None:
     """Raise DataError unless the first column holds row names, for a table with one more column than header names.
 
     R exports tables in this form. Without row names, the extra column is ambiguous: the last column may be unnamed, or
@@ -428,7 +428,7 @@ def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) ->
     )
 
 
-def _is_spaced(rows: list[Row], separator: str) -> bool:
+def _is_spaced(rows: list[SampledRow], separator: str) -> bool:
     some = [row.text for row in rows if f'{separator} "' in row.text]
     return bool(some) and all(text.count(separator + " ") == text.count(separator) for text in some)
 

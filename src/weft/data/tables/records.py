@@ -16,7 +16,7 @@ NEWLINE, RETURN, QUOTE = b'\n\r"'
 MAX_LINE_BYTES = 4 << 20  # longest line of a table; matches the default buffer of Shards
 
 
-class Part(NamedTuple):
+class RecordSpan(NamedTuple):
     """A byte range of a file that contains only complete records."""
 
     begin: int
@@ -70,7 +70,7 @@ def record_ends(
         yield np.array([base])
 
 
-def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | None, path: str) -> Iterator[Part]:
+def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | None, path: str) -> Iterator[RecordSpan]:
     """Group consecutive records into parts of at least ``part_bytes`` bytes. The last part may be shorter.
 
     Args:
@@ -97,10 +97,10 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
             if k == len(some):
                 count += k
                 break
-            yield Part(begin, int(some[k]), count + k + 1)
+            yield RecordSpan(begin, int(some[k]), count + k + 1)
             begin, count, some = int(some[k]), 0, some[k + 1 :]
     if count:
-        yield Part(begin, last, count)
+        yield RecordSpan(begin, last, count)
 
 
 def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> tuple[list[int], list[int]]:

@@ -30,14 +30,14 @@ from weft.data.tables.files import shortened
 from weft.errors import ConfigError, DataError
 
 
-class Header(NamedTuple):
+class TableHeader(NamedTuple):
     """The row index of the first record, and the column names (empty if the table has no header)."""
 
     first: int
     names: list[str]
 
 
-def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wanted: str, path: str) -> Header:
+def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wanted: str, path: str) -> TableHeader:
     """Find the header among the first rows of a table.
 
     Args:
@@ -53,7 +53,7 @@ def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wa
     """
     top = _TopRows(cells, lines, width, path)
     if wanted == "no":
-        return Header(top.start, [])
+        return TableHeader(top.start, [])
     return top.header() if wanted == AUTO else top.header_at(int(wanted))
 
 
@@ -67,17 +67,17 @@ class _TopRows:
         self.later = [fit(cells[k], width) for k in full[min(5, len(full) // 2) :]]
         self.kinds = [kind_of_cells(row[column] for row in self.later) for column in range(width)]
 
-    def header(self) -> Header:
+    def header(self) -> TableHeader:
         if len(self.cells) == 1 and self.kinds.count("number") * 2 > self.width:
-            return Header(0, [])
+            return TableHeader(0, [])
         if not {"number", "date"} & set(self.kinds):
             return self._above_text()
         if self._count_words(self.start)[0] and self._may_name(self.start):
             return self._above_values()
         names = self._numbers_as_names()
-        return Header(self.start + bool(names), names)
+        return TableHeader(self.start + bool(names), names)
 
-    def header_at(self, line: int) -> Header:
+    def header_at(self, line: int) -> TableHeader:
         """Return the header at the given line of the file."""
         if line not in self.lines:
             raise ConfigError(
@@ -85,7 +85,7 @@ class _TopRows:
                 "be a header. Use the line number of the column names, counting from 1."
             )
         at = self.lines.index(line)
-        return Header(self._after_units(at + 1) if at + 1 < len(self.cells) else at + 1, self._names(at))
+        return TableHeader(self._after_units(at + 1) if at + 1 < len(self.cells) else at + 1, self._names(at))
 
     def _is_full(self, row: list[str]) -> bool:
         """Return True if the row has too many cells to be a title."""
@@ -100,13 +100,13 @@ class _TopRows:
         is_short = len(row) == self.width - 1 > 1 and self.kinds[-1]
         return [unicodedata.normalize("NFC", cell) for cell in fit(["", *row] if is_short else row, self.width)]
 
-    def _above_text(self) -> Header:
+    def _above_text(self) -> TableHeader:
         """Find the header of a table that has no number or date columns.
 
         The first row after any titles is taken as the header, unless it contains only numbers.
         """
         has_names = not all(map(is_number, self.cells[self.start]))
-        return Header(self.start + has_names, self._names(self.start) if has_names else [])
+        return TableHeader(self.start + has_names, self._names(self.start) if has_names else [])
 
     # -- words above numbers or dates
 
@@ -146,7 +146,7 @@ class _TopRows:
         )
         return first > 3 * max(values, default=0) + 3
 
-    def _above_values(self) -> Header:
+    def _above_values(self) -> TableHeader:
         end = max(self.start + 1, self._after_units(self.start))
         # skip long titles
         candidates = [k for k in range(self.start, end) if len(trimmed(self.cells[k])) <= self.width]
@@ -162,7 +162,7 @@ class _TopRows:
                 + " or ".join(f"header={line}" for line in lines[:4])
                 + "."
             )
-        return Header(end, self._names(whole[0] if whole else self.start))
+        return TableHeader(end, self._names(whole[0] if whole else self.start))
 
     def _after_units(self, k: int) -> int:
         """Return the index of the first data row at or after row ``k``, skipping text-only rows such as units.

@@ -12,7 +12,7 @@ from weft.data.tables.column_types import records_in
 from weft.data.tables.encodings import decoded
 from weft.data.tables.files import shortened
 from weft.data.tables.layout import SAMPLE, TableFormat
-from weft.data.tables.records import Part
+from weft.data.tables.records import RecordSpan
 from weft.errors import DataError
 from weft.tasks.series_data.date_order import (
     Order,
@@ -46,7 +46,7 @@ class TimeOrder:
         gaps: Indices of the rows that follow a long gap in time.
     """
 
-    def __init__(self, parts: Sequence[Part], table: TableFormat, at: int, file: BinaryIO) -> None:
+    def __init__(self, parts: Sequence[RecordSpan], table: TableFormat, at: int, file: BinaryIO) -> None:
         self.parts, self.table, self.file = parts, table, file
         self.numbered = table.by_position()
         self.records = records_in(parts[0].read(file), parts[0], self.numbered, file).slice(0, MANY)

@@ -15,7 +15,7 @@ from weft.data.tables.files import CHUNK, open_file, shortened
 from weft.data.tables.foreign_tables import uncalculated
 from weft.data.tables.layout import SAMPLE, TableFormat, TableOptions, lines_before, open_table
 from weft.data.tables.number_format import NotNumber, amounts, text_at
-from weft.data.tables.records import Part, pieces, record_ends
+from weft.data.tables.records import RecordSpan, pieces, record_ends
 from weft.errors import DataError
 from weft.tasks.series_data.missing_values import (
     MISSING_OPTIONS,
@@ -88,7 +88,7 @@ class _Column:
         self.units: dict[str, str] = {}
         self.why_empty: Callable[[], str] = str
 
-    def read(self, part: Part) -> Values:
+    def read(self, part: RecordSpan) -> Values:
         """Return the values in ``part``, with NaN for missing values."""
         data = part.read(self.file)
         if len(self.table.columns) == 1:
@@ -120,7 +120,7 @@ class _Column:
                 "all its values in the same unit."
             )
 
-    def _error(self, texts: Any, row: int, data: bytes, part: Part, *, is_missing: bool) -> DataError:
+    def _error(self, texts: Any, row: int, data: bytes, part: RecordSpan, *, is_missing: bool) -> DataError:
         value, first = text_at(texts, row), lines_before(self.file, part.begin)
         if not is_utf8(value):
             return not_utf8(self.table.path, data, first + 1)
