@@ -53,7 +53,7 @@ from weft.testing import kill, raise_error
 
 EQUAL = 1e-9
 SLOWMO = Outer.presets["slowmo"]
-STEPS, SAVED = 8, 4  # within an epoch's whole batches, of which each worker has the same share
+STEPS, SAVED = 8, 4  # only full batches, which divide evenly among the workers
 JOB: dict[str, Any] = {
     "dtype": "float64",
     "batch": 24,
@@ -92,7 +92,7 @@ ALL = LAYOUTS | SGD_LAYOUTS
 
 
 class Split(Regression):
-    """Blocks, some of odd sizes, one frozen; outside them a parameter and a weight that has two names."""
+    """Unevenly sized blocks, one of them frozen, with a parameter and a tied weight outside the blocks."""
 
     def model(self) -> nn.Module:
         return SplitNet()
@@ -118,7 +118,7 @@ class SplitNet(nn.Module):
 
 
 def stop(run_dir: Path, pattern: Pattern, workers: int, task: weft.Task, at: int = SAVED + 2, **settings: Any) -> None:
-    faults = [raise_error(rank, step=at) for rank in range(workers)]  # of a server's, who does not would go on
+    faults = [raise_error(rank, step=at) for rank in range(workers)]  # under ps, any survivor would continue
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         weft.run(task, pattern, workers=workers, run_dir=run_dir, faults=faults, **JOB | settings)
     assert len(list((run_dir / "checkpoints").iterdir())) == 1
@@ -250,7 +250,7 @@ def test_resume_with_another_layout_equals_one_process(
 
 def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
     """Check that both export formats reproduce the validation loss that the stopped run reported."""
-    (told,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
+    (reported,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
     done = weft.export(run_dir)
     assert (done.path, done.step) == (run_dir / "model.safetensors", SAVED)
     assert "last.weight" not in load_file(done.path), "stored once"
@@ -262,19 +262,22 @@ def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
     batch = [torch.stack(each).double() for each in zip(*held_out, strict=True)]
     for each in (model, same):
         assert each.last.weight is each.first.weight
-        assert task.loss(each, batch).item() == pytest.approx(told, rel=1e-12)
+        assert task.loss(each, batch).item() == pytest.approx(reported, rel=1e-12)
 
 
-# -- what only one pattern has: on threads, which no split model can use
+# -- pattern-specific state (in threads, so without model parallelism)
 
 
-#: Of so few values all are sent, and nothing waits; the momentum is taken before it all the same.
-ALL_SENT = AllReduce(compress="topk:0.999999:full")
+#: Sends all elements of small tensors and leaves no residual, but still applies momentum before compression.
+FULL_RATE = AllReduce(compress="topk:0.999999:full")
 INPROCESS: dict[str, Any] = {"cluster": "inprocess"}
 
 
 def train_with_momentum_before(taken: Collection[int]) -> dict[str, Tensor]:
-    """AdamW in one process, whose running mean of the gradients is taken before it in these steps: their squares are then of that."""
+    """Train with AdamW in one process, and apply the momentum before the optimizer in the steps ``taken``.
+
+    In those steps, the second moment is computed from the averaged gradient.
+    """
     task = Regression("adamw")
     seed(key_int(JOB["seed"], "data"))
     train, _ = task.data()
@@ -303,8 +306,8 @@ def train_with_momentum_before(taken: Collection[int]) -> dict[str, Tensor]:
     return {n: t.detach() for n, t in model.state_dict().items()}
 
 
-def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
-    """SGD does not care where its momentum is taken."""
+def reference_for(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
+    """Return the reference parameters. For SGD, it does not matter where the momentum is applied."""
     if optimizer == "adamw":
         return train_with_momentum_before(taken)
     return train_plainly(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
@@ -316,18 +319,18 @@ def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     ("optimizer", "before", "after"),
     rest_full(
         [
-            ("sgd", (ALL_SENT, 2), (ALL_SENT, 3)),
-            ("adamw", (ALL_SENT, 2), (AllReduce(), 2)),
-            ("sgd", (AllReduce(), 2), (ALL_SENT, 2)),
-            ("sgd", (ALL_SENT, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
-            ("adamw", (ALL_SENT, 3), (ALL_SENT, 1)),
-            ("adamw", (ALL_SENT, 2), (AllReduce(compress="randomk:0.999999"), 3)),
-            ("adamw", (ALL_SENT, 1), (ALL_SENT, 3)),
+            ("sgd", (FULL_RATE, 2), (FULL_RATE, 3)),
+            ("adamw", (FULL_RATE, 2), (AllReduce(), 2)),
+            ("sgd", (AllReduce(), 2), (FULL_RATE, 2)),
+            ("sgd", (FULL_RATE, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
+            ("adamw", (FULL_RATE, 3), (FULL_RATE, 1)),
+            ("adamw", (FULL_RATE, 2), (AllReduce(compress="randomk:0.999999"), 3)),
+            ("adamw", (FULL_RATE, 1), (FULL_RATE, 3)),
         ],
         keep=2,
     ),
 )
-def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
+def test_resume_moves_momentum_between_codec_and_optimizer(
     tmp_path: Path, optimizer: str, before: tuple[Pattern, int], after: tuple[Pattern, int]
 ) -> None:
     stop(tmp_path / "run", *before, Regression(optimizer), **INPROCESS)
@@ -335,31 +338,31 @@ def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
     halves = [range(1, SAVED + 1), range(SAVED + 1, STEPS + 1)]
     taken = [step for (pattern, workers), half in zip((before, after), halves, strict=True) for step in half
              if workers > 1 and "0.999999" in pattern.compress]  # fmt: skip
-    assert distance(final_parameters(tmp_path / "run"), truth_of(optimizer, taken)) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), reference_for(optimizer, taken)) <= EQUAL
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> None:
-    """Adam divides by how many steps its mean has seen: those before the codec took it count."""
+    """Adam's bias correction must include the steps before the codec took over the momentum."""
     run_dir, task = tmp_path / "run", Regression("adamw")
     stop(run_dir, AllReduce(), 2, task, **INPROCESS | {"save_every": 2}, at=4)
-    for pattern, at in [(ALL_SENT, 6), (None, 7), (AllReduce(), 8)]:
+    for pattern, at in [(FULL_RATE, 6), (None, 7), (AllReduce(), 8)]:
         with pytest.raises(MemberFailed, match="Raised by the injected"):
             weft.resume(run_dir, task=task, pattern=pattern, save_every=1, faults=[raise_error(rank=0, step=at)])
     weft.resume(run_dir, task=task)
     assert [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"] == [2, 4, 5, 6]
-    assert distance(final_parameters(run_dir), truth_of("adamw", [3, 4, 5])) <= EQUAL
+    assert distance(final_parameters(run_dir), reference_for("adamw", [3, 4, 5])) <= EQUAL
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("workers", [2])
-def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, workers: int) -> None:
-    """As with start=: each worker goes on with the optimizer that all had."""
+def test_resuming_allreduce_as_local_sgd_equals_post_local_sgd(tmp_path: Path, workers: int) -> None:
+    """As with ``start``, each worker continues from the shared optimizer state."""
     stop(tmp_path / "run", AllReduce(), 3, Regression("adamw"), **INPROCESS)
     pattern = LocalSGD(every=2, outer=Outer.presets["diloco"])
     weft.resume(tmp_path / "run", task=Regression("adamw"), pattern=pattern, workers=workers)
-    truth = train_apart(
+    expected = train_apart(
         Regression("adamw"),
         workers=workers,
         every=2,
@@ -369,7 +372,7 @@ def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, 
         outer=(0.7, 0.9, True),
         run_seed=3,
     )
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.full
@@ -383,20 +386,20 @@ def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, 
         ((LocalSGD(every=2, outer=SLOWMO, compress="topk:1:full"), 2), {}),
     ],
 )  # fmt: skip
-def test_the_outer_momentum_goes_on_however_meetings_are_sent(
+def test_outer_momentum_survives_a_change_of_codec_or_islands(
     tmp_path: Path, before: tuple[Pattern, int], after: dict[str, Any]
 ) -> None:
-    """With equal shares an island of n is one worker with n times the batch: so is their number and layout no matter."""
-    task = Regression("plain")  # has no state that islands would keep for themselves
-    truth = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
+    """With equal local batches, an island of n workers equals one worker with n times the batch size."""
+    task = Regression("plain")  # has no per-island optimizer state
+    expected = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
     stop(tmp_path / "run", *before, task, **INPROCESS)
     weft.resume(tmp_path / "run", task=task, **after)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(
-    ("before", "after", "says"),
+    ("before", "after", "message"),
     rest_full([
         (
             (AllReduce(compress="topk:0.05"), 2),
@@ -417,19 +420,19 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
         ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
     ], keep=2),
 )  # fmt: skip
-def test_what_is_left_behind_is_said_in_the_plan(
-    tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], says: list[str]
+def test_plan_lists_dropped_state(
+    tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], message: list[str]
 ) -> None:
     stop(tmp_path / "run", *before, Regression(), **INPROCESS)
     assert weft.resume(tmp_path / "run", task=Regression(), pattern=after[0], workers=after[1]).steps == STEPS
     notes = notes_of(tmp_path / "run")
-    assert all(text in notes for text in says), notes
+    assert all(text in notes for text in message), notes
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(("compress", "options"), [("topk:0.05", {"accumulate": "2"}), ("bf16", {"compress": "int8"})])
-def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: dict[str, str]) -> None:
+def test_plan_does_not_mention_preserved_state(tmp_path: Path, compress: str, options: dict[str, str]) -> None:
     stop(tmp_path / "run", AllReduce(compress=compress), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern_options=options)
     notes = notes_of(tmp_path / "run")
@@ -441,7 +444,7 @@ def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: 
 
 
 @pytest.mark.full
-def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path: Path) -> None:
+def test_resume_keeps_unspecified_options_and_the_latest_pattern(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     pattern = LocalSGD(every=2, outer=SLOWMO, within=AllReduce(accumulate=2))
     stop(run_dir, pattern, 2, Regression(), **INPROCESS | {"save_every": 2}, at=4)
@@ -472,7 +475,7 @@ def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_another_pattern_trains_by_the_same_recipe(
+def test_training_options_carry_over_to_another_pattern(
     before: Pattern, name: str, options: dict[str, Any], after: Pattern
 ) -> None:
     config = make_config(Regression(), before, "local", {}, {}, 24, 2, partition="shuffle")
@@ -481,7 +484,7 @@ def test_another_pattern_trains_by_the_same_recipe(
     assert not notes
 
 
-def test_what_another_pattern_has_no_option_for_is_said() -> None:
+def test_options_that_the_new_pattern_lacks_are_noted() -> None:
     config = make_config(Regression(), AllReduce(clip_norm=0.5), "local", {}, {}, 24, 2, partition="shuffle")
     assert with_pattern(config, "federated", {})[1] == [
         "clip_norm=0.5 no longer applies, because federated has no such option."
@@ -489,7 +492,7 @@ def test_what_another_pattern_has_no_option_for_is_said() -> None:
 
 
 @pytest.mark.full
-def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
+def test_report_diff_and_events_handle_a_pattern_change(tmp_path: Path) -> None:
     stop(tmp_path / "run", LocalSGD(every=2), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern="allreduce", workers=3)
     page = write_report(tmp_path / "run").read_text()
@@ -501,7 +504,7 @@ def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path) -> None:
+def test_automatic_choices_are_reset_on_a_pattern_change(tmp_path: Path) -> None:
     stop(tmp_path / "run", AllReduce(compress="auto"), 2, Regression(), **INPROCESS | {"balance": "auto"})
     assert weft.resume(tmp_path / "run", task=Regression(), pattern="localsgd").steps == STEPS
     config = RunFolder(tmp_path / "run").config()
@@ -511,7 +514,7 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("settings", "kind", "says"),
+    ("settings", "kind", "message"),
     [
         ({"pattern": "sharted"}, UnknownName, "Did you mean 'sharded'"),
         ({"pattern_options": {"evry": "2"}}, UnknownName, "evry"),
@@ -525,12 +528,12 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
         ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "Remove --balance"),
     ],
 )
-def test_what_cannot_be_is_refused_and_changes_nothing(
-    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str
+def test_invalid_resume_is_rejected_and_keeps_the_config(
+    tmp_path: Path, settings: dict[str, Any], kind: type[Exception], message: str
 ) -> None:
     stop(tmp_path / "run", AllReduce(), 2, Regression(), **INPROCESS)
     before = (tmp_path / "run" / "config.json").read_bytes()
-    with pytest.raises(kind, match=says):
+    with pytest.raises(kind, match=message):
         weft.resume(tmp_path / "run", task=Regression(), **settings)
     assert (tmp_path / "run" / "config.json").read_bytes() == before
 
@@ -546,7 +549,7 @@ class Wider(Split):
         return model
 
 
-ANOTHER = (
+MODEL_MISMATCH = (
     r"for a different model: more\.bias \(only in the task's model\), more\.weight \(only in the task's model\), layers\.1\.weight has "
     r"shape \(5, 8\) in the checkpoint and \(10, 8\) in the task's model, layers\.1\.bias .*, layers\.2\.weight .* and 2 more\. Resume"
 )
@@ -559,18 +562,18 @@ ANOTHER = (
         for after, tier, cluster in [("allreduce-2", "smoke", "inprocess"), ("sharded-2", "full", "local")]
     ],
 )
-def test_another_model_is_refused_by_what_differs(tmp_path: Path, after: str, cluster: str) -> None:
+def test_different_model_is_rejected_with_the_differences(tmp_path: Path, after: str, cluster: str) -> None:
     run_dir = tmp_path / "run"
     stop(run_dir, AllReduce(), 2, Split(), cluster=cluster)
     pattern, workers = ALL[after]
     before = (run_dir / "config.json").read_bytes()
-    with pytest.raises(CheckpointError, match=ANOTHER):
+    with pytest.raises(CheckpointError, match=MODEL_MISMATCH):
         weft.resume(run_dir, task=Wider(), pattern=pattern, workers=workers)
     assert (run_dir / "config.json").read_bytes() == before
 
 
 @pytest.mark.full
-def test_too_little_memory_is_refused_and_the_run_can_still_go_on(
+def test_insufficient_memory_is_rejected_and_the_run_stays_resumable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_dir = tmp_path / "run"

@@ -1,5 +1,7 @@
-"""Models that use their blocks several times, under activation checkpoints of either kind and within one another: a split model equals one process,
-or is refused before training."""
+"""Models that reuse blocks under nested reentrant and non-reentrant activation checkpoints.
+
+A model-parallel run equals one process, or is rejected before training.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 
 EQUAL = 1e-9
-NETS = 8  # in one model: a run tries them all
+NETS = 8  # random subnetworks per model, so that one run covers them all
 
 pytestmark = pytest.mark.full
 
@@ -36,33 +38,33 @@ class Block(nn.Module):
         return x + self.down(torch.tanh(self.up(x)))
 
 
-#: A block by number, or several such steps in a row.
+#: A checkpointing mode, with a block index or a nested sequence of steps.
 Step = tuple[str, "int | Sequence[Step]"]
 
 
-def draw_steps(rng: random.Random, depth: int = 2) -> list[Step]:
+def sample_steps(rng: random.Random, depth: int = 2) -> list[Step]:
     def what() -> int | Sequence[Step]:
-        return draw_steps(rng, depth - 1) if depth and rng.random() < 0.4 else rng.randrange(2)
+        return sample_steps(rng, depth - 1) if depth and rng.random() < 0.4 else rng.randrange(2)
 
     return [(rng.choice(["plain", "reentrant", "reentrant", "saved"]), what()) for _ in range(rng.randint(2, 3))]
 
 
 class Net(nn.Module):
-    """Two blocks, used as drawn."""
+    """Calls two blocks in a seeded random sequence."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
-        self.steps = draw_steps(random.Random(seed))
+        self.steps = sample_steps(random.Random(seed))
         self.first, self.blocks, self.last = nn.Linear(6, 6), nn.ModuleList([Block(), Block()]), nn.Linear(6, 1)
 
     def forward(self, x: Tensor) -> Tensor:
-        return self.last(self.go(self.first(x), self.steps))
+        return self.last(self.run_steps(self.first(x), self.steps))
 
-    def go(self, x: Tensor, steps: Sequence[Step]) -> Tensor:
+    def run_steps(self, x: Tensor, steps: Sequence[Step]) -> Tensor:
         for how, what in steps:
 
             def run(x: Tensor, what: int | Sequence[Step] = what) -> Tensor:
-                return self.blocks[what](x) if isinstance(what, int) else self.go(x, what)
+                return self.blocks[what](x) if isinstance(what, int) else self.run_steps(x, what)
 
             x = run(x) if how == "plain" else checkpoint(run, x, use_reentrant=how == "reentrant")
         return x
@@ -85,7 +87,7 @@ class Reused(Regression):
 
 
 class Boxed(Reused):
-    """The model returns an object of the task's own, in which torch sees no tensor."""
+    """The model returns a custom object, in which torch cannot find the tensor."""
 
     def model(self) -> nn.Module:
         class Box:
@@ -108,15 +110,13 @@ class Boxed(Reused):
     [(Boxed, Sharded()), (Reused, Sharded(accumulate=3, reshard=False))],
     ids=["opaque output", "accumulated and kept gathered"],
 )
-def test_blocks_used_again_under_checkpoints_equal_one_process(
-    tmp_path: Path, task: type[weft.Task], pattern: Pattern
-) -> None:
+def test_reused_checkpointed_blocks_equal_one_process(tmp_path: Path, task: type[weft.Task], pattern: Pattern) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "seed": 3, "cluster": "local"}
     run = weft.run(task(), pattern=pattern, workers=2, run_dir=tmp_path / "run", **settings)
-    truth = train_plainly(task(), steps=3, batch=24, run_seed=3)
-    assert distance(final_parameters(run.run_dir), truth) <= EQUAL
+    expected = train_plainly(task(), steps=3, batch=24, run_seed=3)
+    assert distance(final_parameters(run.run_dir), expected) <= EQUAL
 
 
-def test_a_pipeline_refuses_them_before_training() -> None:
+def test_pipeline_rejects_reused_blocks_before_training() -> None:
     with pytest.raises(TaskError, match="a pipeline needs"):
         prepare(Reused(), Pipeline(), workers=2)

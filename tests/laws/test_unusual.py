@@ -1,4 +1,4 @@
-"""Layouts that take a model apart equal one process also on models and tasks that are not of the usual form."""
+"""Model-parallel patterns equal one process on unusual models and tasks."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ class Stacked(Regression):
         return Stack()
 
 
-class Declared(Regression):
-    """Children without a list round them, in another order than they compute in."""
+class OutOfOrder(Regression):
+    """The layers are not in a container, and are registered in a different order than they run."""
 
     def model(self) -> nn.Module:
         class Net(nn.Module):
@@ -59,7 +59,7 @@ class Declared(Regression):
 
 
 class Experts(nn.Module):
-    """Each example goes to one of two, of the same size; few batches have examples for the third."""
+    """Routes each example to one of three experts of equal size. Few batches use the third."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,14 +74,14 @@ class Experts(nn.Module):
 
 
 class Mixture(Stacked):
-    """By AdamW, whose weight decay moves what has zeros in place of no gradient."""
+    """Uses AdamW, whose weight decay would change an unused expert if its missing gradient became zero."""
 
     def model(self) -> nn.Module:
         return Stack(Experts)
 
 
-class Twins(Regression):
-    """Two blocks have one weight; the learning rate is a tensor."""
+class TiedBlocks(Regression):
+    """Two blocks share a weight, and the learning rate is a tensor."""
 
     def model(self) -> nn.Module:
         model = Stack()
@@ -96,7 +96,7 @@ class Twins(Regression):
 
 
 class Positions(Regression):
-    """Made where the activations are, of their shape and type, between the last blocks."""
+    """Creates tensors from the device, shape and dtype of the activations between the last blocks."""
 
     def model(self) -> nn.Module:
         class Net(Stack):
@@ -111,8 +111,8 @@ class Positions(Regression):
         return Net()
 
 
-class Labelled(weft.Task):
-    """So many classes that the head is worth cutting. ``kind``: of the loss."""
+class ManyClasses(weft.Task):
+    """Has enough classes for the head to be sharded. ``kind`` selects the loss."""
 
     defaults = weft.Defaults(batch=24, steps=6, epochs=None)
 
@@ -140,7 +140,7 @@ class Labelled(weft.Task):
 
 
 class OtherFields(Regression):
-    """Held-out examples have one more."""
+    """Validation examples have one more field than training examples."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
@@ -158,13 +158,13 @@ class OtherFields(Regression):
 T2 = (weft.Tensor(), 2)
 UNUSUAL: dict[str, tuple[weft.Task, tuple[Pattern, int], dict[str, Any]]] = {
     "experts, sharded": (Mixture(), (Sharded(), 2), {}),
-    "one weight in two blocks, tensor": (Twins(), T2, {"save_every": 3}),
-    "an entropy, tensor": (Labelled("entropy"), T2, {}),
-    "squares of many, tensor": (Labelled("squares"), T2, {}),
+    "one weight in two blocks, tensor": (TiedBlocks(), T2, {"save_every": 3}),
+    "an entropy, tensor": (ManyClasses("entropy"), T2, {}),
+    "squares of many, tensor": (ManyClasses("squares"), T2, {}),
     "positions, pipeline": (Positions(), (Pipeline(schedule="interleaved-1f1b"), 2), {}),
-    "declared in another order, pipeline": (Declared(), (Pipeline(schedule="1f1b"), 2), {}),
+    "declared in another order, pipeline": (OutOfOrder(), (Pipeline(schedule="1f1b"), 2), {}),
     "no examples left, pipeline": (OtherFields(), (Pipeline(schedule="1f1b", microbatches=20), 2), {"batch": 26, "steps": 18}),
-    "the usual loss, tensor": (Labelled("usual"), T2, {}),
+    "the usual loss, tensor": (ManyClasses("usual"), T2, {}),
     "no examples left, sharded": (OtherFields(), (Sharded(), 4), {"batch": 26, "steps": 18}),
 }  # fmt: skip
 
@@ -174,12 +174,12 @@ def test_equals_one_process(tmp_path: Path, name: str) -> None:
     task, layout, settings = UNUSUAL[name]
     train(tmp_path / "run", task, *layout, **settings)
     length = {name: value for name, value in settings.items() if name != "save_every"}
-    truth = train_plainly(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+    expected = train_plainly(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
+    assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
-class Chosen(Stacked):
-    """Which blocks run follows from the examples."""
+class DynamicBlocks(Stacked):
+    """The input determines which blocks run, or their order."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -201,18 +201,18 @@ class Chosen(Stacked):
 
 
 @pytest.mark.parametrize("how", rest_soak(["order", "some"]))
-def test_workers_that_gather_other_blocks_are_told_and_no_step_is_made(tmp_path: Path, how: str) -> None:
-    """Blocks of one size: what each gathers would fit the other's."""
+def test_workers_that_gather_different_blocks_fail(tmp_path: Path, how: str) -> None:
+    """The blocks have equal sizes, so the mismatched all-gathers would succeed silently."""
     with pytest.raises(
         MemberFailed, match="must run the same blocks in each step. Move random or data-dependent choices"
     ):
-        train(tmp_path / "run", Chosen(how), Sharded(), 2, steps=20)
+        train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
 
 
-# -- random numbers of Python's and numpy's
+# -- random numbers from Python and NumPy
 
 
-class Shaken(Dataset):
+class NoisyDataset(Dataset):
     def __init__(self, of: Dataset) -> None:
         self.of = of
 
@@ -229,12 +229,12 @@ class Skipping(Residual):
         return x if self.training and random.random() < 0.4 else super().forward(x)
 
 
-class Drawing(Regression):
-    """From numpy in the dataset and the loss, from Python in the blocks, from torch in evaluation."""
+class Stochastic(Regression):
+    """Samples from NumPy in the dataset and the loss, from Python in the blocks, and from torch in evaluation."""
 
     def data(self) -> tuple[Dataset, Dataset]:
         train, test = super().data()
-        return Shaken(train), test
+        return NoisyDataset(train), test
 
     def model(self) -> nn.Module:
         return Stack(Skipping)
@@ -250,19 +250,19 @@ class Drawing(Regression):
         return {"loss": (((model(x * kept) - y) ** 2 * kept.mean(1, keepdim=True)).sum(), len(x))}
 
 
-def test_stages_draw_the_same_however_many_a_worker_has(tmp_path: Path) -> None:
-    one = train(tmp_path / "one", Drawing(), Pipeline(schedule="1f1b", microbatches=4), 2)
-    several = train(tmp_path / "several", Drawing(), Pipeline(schedule="interleaved-1f1b", microbatches=4), 2)
+def test_random_numbers_do_not_depend_on_stages_per_worker(tmp_path: Path) -> None:
+    one = train(tmp_path / "one", Stochastic(), Pipeline(schedule="1f1b", microbatches=4), 2)
+    several = train(tmp_path / "several", Stochastic(), Pipeline(schedule="interleaved-1f1b", microbatches=4), 2)
     assert distance(final_parameters(tmp_path / "several"), final_parameters(tmp_path / "one")) <= EQUAL
     assert several.loss == pytest.approx(one.loss, rel=EQUAL)
 
 
-def test_parts_of_a_model_draw_the_same_after_workers_that_did_not(tmp_path: Path) -> None:
-    """Two workers with a share each leave two states; those that have one share go on as one worker does."""
+def test_tensor_parallel_ranks_share_random_state_after_resuming_allreduce(tmp_path: Path) -> None:
+    """The checkpoint has two random states. Ranks that share a local batch must continue like a single worker."""
     ends = []
     for k, pattern in enumerate([AllReduce(), weft.Tensor()]):
         with pytest.raises(MemberFailed, match="Raised by the injected"):
-            train(tmp_path / f"{k}", Drawing(), AllReduce(), 2, save_every=3, faults=[raise_error(rank=0, step=5)])
-        weft.resume(tmp_path / f"{k}", task=Drawing(), pattern=pattern, workers=k + 1)
+            train(tmp_path / f"{k}", Stochastic(), AllReduce(), 2, save_every=3, faults=[raise_error(rank=0, step=5)])
+        weft.resume(tmp_path / f"{k}", task=Stochastic(), pattern=pattern, workers=k + 1)
         ends.append(final_parameters(tmp_path / f"{k}"))
     assert distance(*ends) <= EQUAL

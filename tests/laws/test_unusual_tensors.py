@@ -1,4 +1,4 @@
-"""Parameters without dimensions or laid out in another order, buffers without numbers, and state beside them: each run equals one process."""
+"""Runs with scalar or non-contiguous parameters, empty buffers or extra state equal one process."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ EQUAL = 1e-9
 EXAMPLES, STEPS = 24, 6
 
 
-class Drawn(Regression):
-    """The same whoever makes it, and its whole training set is one batch."""
+class FullBatch(Regression):
+    """Seeds its own model and data. The training set is a single batch."""
 
     def model(self) -> nn.Module:
         torch.manual_seed(1)
@@ -44,8 +44,8 @@ class Drawn(Regression):
         return None
 
 
-class Temperature(Drawn):
-    """A number by which results are scaled, as CLIP has one."""
+class Temperature(FullBatch):
+    """Scales the output by a scalar parameter, as CLIP does."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -57,14 +57,14 @@ class Temperature(Drawn):
         return F.mse_loss(model(x) * model.scale.exp(), y)
 
 
-class Told(Drawn):
-    """Says in a tensor how many examples there are."""
+class TensorCount(FullBatch):
+    """Returns the number of examples as a tensor."""
 
     def num_examples(self, batch: Any) -> Any:
         return torch.tensor(len(batch[0]))
 
 
-class Empty(Drawn):
+class Empty(FullBatch):
     def model(self) -> nn.Module:
         model = super().model()
         model.register_buffer("cache", torch.zeros(0, 4), persistent=False)
@@ -72,7 +72,7 @@ class Empty(Drawn):
 
 
 class Counting(nn.Module):
-    """Keeps what it remembers as extra state."""
+    """Saves its call counter as extra state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -89,13 +89,13 @@ class Counting(nn.Module):
         return self.linear(x) * (1 + self.calls / 10)
 
 
-class Remembers(Drawn):
+class ExtraState(FullBatch):
     def model(self) -> nn.Module:
         torch.manual_seed(1)
         return Counting()
 
 
-class NonContiguous(Drawn):
+class NonContiguous(FullBatch):
     """A channels-last convolution and a transposed weight."""
 
     def model(self) -> nn.Module:
@@ -110,19 +110,19 @@ class NonContiguous(Drawn):
     ("task", "pattern"),
     [
         (Temperature(), weft.Federated(clients=2)),
-        (Told(), weft.ParameterServer()),
+        (TensorCount(), weft.ParameterServer()),
         (Empty(), weft.ParameterServer()),
-        (Remembers(), weft.ParameterServer()),
+        (ExtraState(), weft.ParameterServer()),
         pytest.param(NonContiguous(), weft.Sharded(), marks=pytest.mark.multiprocess),
     ],
     ids=lambda each: type(each).__name__,
 )
-def test_a_run_is_equal_to_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
+def test_equals_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
     cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
-    truth = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
-    assert distance({n: got[n] for n in truth}, truth) < EQUAL
+    expected = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
+    assert distance({n: got[n] for n in expected}, expected) < EQUAL
 
 
 class Countdown(nn.Linear):
@@ -140,7 +140,7 @@ class Countdown(nn.Linear):
         return super().forward(x)
 
 
-class CountsDown(Drawn):
+class CountsDown(FullBatch):
     def model(self) -> nn.Module:
         return nn.Sequential(Countdown(), nn.Linear(6, 6), nn.Linear(6, 1))
 
@@ -173,7 +173,7 @@ def test_integer_buffers_can_decrease(pattern: Pattern, workers: int, tmp_path: 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path) -> None:
-    class Largest(Drawn):
+    class Largest(FullBatch):
         def model(self) -> nn.Module:
             model = super().model()
             model.register_buffer("largest", torch.tensor(-9999))
@@ -193,19 +193,19 @@ def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path
 
 
 @pytest.mark.multiprocess
-def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
+def test_extra_state_survives_a_resume(tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "pattern": "sharded"}
     with pytest.raises(MemberFailed):
-        weft.run(Remembers(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
-    weft.resume(tmp_path / "run", task=Remembers())
-    truth = {n: t for n, t in train_on_all(Remembers(), STEPS).items() if isinstance(t, Tensor)}
+        weft.run(ExtraState(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
+    weft.resume(tmp_path / "run", task=ExtraState())
+    expected = {n: t for n, t in train_on_all(ExtraState(), STEPS).items() if isinstance(t, Tensor)}
     got = final_parameters(tmp_path / "run")
-    assert distance({n: got[n] for n in truth}, truth) < EQUAL
+    assert distance({n: got[n] for n in expected}, expected) < EQUAL
 
 
 @pytest.mark.unit
-def test_a_count_that_is_no_number_is_told(tmp_path: Path) -> None:
-    class Both(Drawn):
+def test_non_scalar_example_count_is_rejected(tmp_path: Path) -> None:
+    class Both(FullBatch):
         def num_examples(self, batch: Any) -> Any:
             return torch.tensor([2, 3])
 

@@ -1,7 +1,7 @@
-"""Kill a member in the middle of a collective, and see when each survivor knows. ``python -m tests.support.link_kills`` measures.
+"""Failure detection latency after a kill during a collective: ``python -m tests.support.link_kills``.
 
-A trial is drawn from its key: transport, world, size, victim and moment. The survivors are processes that all-reduce without
-end; the victim gets a SIGKILL from outside, at a moment that no rank chooses.
+A trial's key determines the transport, world size, tensor size, victim and time. All ranks all-reduce in a loop until
+the victim receives SIGKILL.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from weft.comm.shm import Region, ShmLink
 from weft.comm.tcp import listen
 from weft.errors import CommError
 
-DEADLINE_S = 60.0  # far beyond every bound that is looked at: nobody may owe his error to it
-SIZES = (10, 20_000, 1_000_000)  # float32: in one message or slot; a ring of short frames; many blocks and rounds
+DEADLINE_S = 60.0  # far above every tested bound, so that no error is due to a timeout
+SIZES = (10, 20_000, 1_000_000)  # float32 elements: one message or slot; short ring frames; many blocks and rounds
 CALLS_BEFORE = 3
-MOMENT_S = 0.05  # a kill comes up to this long after all have begun
-PATIENCE_S = 30.0
-OUTLIVES_S = 2.0
+MOMENT_S = 0.05  # maximum delay of the kill after all ranks have started
+READ_TIMEOUT_S = 30.0
+LINGER_S = 2.0
 
 #: How each transport is prepared before the fork, joined after it, and cleaned up.
 TRANSPORTS: dict[str, tuple[Callable[[int], Any], Callable[[int, int, Any, float], Link], Callable[[Any], None]]] = {
@@ -63,16 +63,16 @@ class Trial:
 
     @classmethod
     def draw(cls, key: int, transport: str = "", world: int = 0) -> Trial:
-        dice = random.Random(f"kill {key}")
-        transport = transport or dice.choice(list(TRANSPORTS))
-        world = world or dice.randint(2, 4)
-        numel, victim, moment_s = dice.choice(SIZES), dice.randrange(world), dice.uniform(0, MOMENT_S)
-        return cls(transport, world, numel, victim, moment_s, dice.randrange(2) == 0)
+        rng = random.Random(f"kill {key}")
+        transport = transport or rng.choice(list(TRANSPORTS))
+        world = world or rng.randint(2, 4)
+        numel, victim, moment_s = rng.choice(SIZES), rng.randrange(world), rng.uniform(0, MOMENT_S)
+        return cls(transport, world, numel, victim, moment_s, rng.randrange(2) == 0)
 
 
 @dataclass(frozen=True)
 class Survivor:
-    """``seconds``: from the kill to the error; inf if none came."""
+    """A surviving rank's error. ``seconds`` is the time from the kill to the error, or inf if there was none."""
 
     rank: int
     seconds: float
@@ -81,23 +81,23 @@ class Survivor:
 
 
 def commit(trial: Trial) -> list[Survivor]:
-    """Run the trial; returns what became of each survivor. All processes are gone afterwards."""
+    """Run the trial and return each survivor's outcome. No process is left running."""
     prepare, connect, clean_up = TRANSPORTS[trial.transport]
     shared = prepare(trial.world)
-    children: dict[int, tuple[int, int]] = {}  # rank -> (pid, where it can be heard)
+    children: dict[int, tuple[int, int]] = {}  # rank -> (pid, read end of its pipe)
     try:
         for rank in range(trial.world):
             forks = trial.has_child and rank == trial.victim
             children[rank] = _fork(partial(connect, rank, trial.world, shared, DEADLINE_S), trial.numel, forks)
-        said = dict.fromkeys(children, b"")
-        _hear(children, said, lambda: all(text.startswith(b"!") for text in said.values()))
-        assert all(text.startswith(b"!") for text in said.values()), f"{trial}: the ranks did not begin: {said}"
+        output = dict.fromkeys(children, b"")
+        _read_output(children, output, lambda: all(text.startswith(b"!") for text in output.values()))
+        assert all(text.startswith(b"!") for text in output.values()), f"{trial}: the ranks did not begin: {output}"
         time.sleep(trial.moment_s)
         killed = time.monotonic()
         os.kill(children[trial.victim][0], signal.SIGKILL)
         survivors = [rank for rank in children if rank != trial.victim]
-        _hear(children, said, lambda: all(said[rank].endswith(b"\n") for rank in survivors))
-        return [_survivor(rank, children[rank][0], said[rank], killed) for rank in survivors]
+        _read_output(children, output, lambda: all(output[rank].endswith(b"\n") for rank in survivors))
+        return [_survivor(rank, children[rank][0], output[rank], killed) for rank in survivors]
     finally:
         for pid, pipe in children.values():
             os.kill(pid, signal.SIGKILL)
@@ -112,11 +112,11 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
         os.close(write_end)
         return pid, read_end
     try:
-        gc.freeze()  # what the parent left to collect may wait for threads that are not here
+        gc.freeze()  # finalizers of the parent's garbage may wait for threads that the fork lacks
         torch.set_num_threads(1)
         link = connect()
         if forks:
-            _fork_one_that_outlives_us()
+            _fork_lingering_child()
         buffer = torch.ones(numel)
         for k in range(10**9):
             if k == CALLS_BEFORE:
@@ -128,30 +128,30 @@ def _fork(connect: Callable[[], Link], numel: int, forks: bool) -> tuple[int, in
                 os.write(write_end, json.dumps([now, type(error).__name__, error.ranks, str(error)]).encode() + b"\n")
                 break
             buffer.fill_(1.0)
-        signal.pause()  # that a survivor ends shall be no news to the others
+        signal.pause()  # stay alive, so that the others detect the victim's exit and not this one
     except BaseException as error:
         os.write(write_end, json.dumps([time.monotonic(), type(error).__name__, [], repr(error)]).encode() + b"\n")
     finally:
         os._exit(0)
 
 
-def _fork_one_that_outlives_us() -> None:
-    """It holds whatever a fork gives it."""
+def _fork_lingering_child() -> None:
+    """Fork a child that keeps the inherited file descriptors open after this process dies."""
     parent = os.getpid()
     if os.fork() == 0:
         while os.getppid() == parent:
             time.sleep(0.01)
-        time.sleep(OUTLIVES_S)
+        time.sleep(LINGER_S)
         os._exit(0)
 
 
-def _hear(children: dict[int, tuple[int, int]], said: dict[int, bytes], enough: Callable[[], bool]) -> None:
-    until = time.monotonic() + PATIENCE_S
+def _read_output(children: dict[int, tuple[int, int]], output: dict[int, bytes], enough: Callable[[], bool]) -> None:
+    until = time.monotonic() + READ_TIMEOUT_S
     pipes = {pipe: rank for rank, (_, pipe) in children.items()}
     while pipes and not enough() and time.monotonic() < until:
         for pipe in select.select(list(pipes), [], [], 0.1)[0]:
             if part := os.read(pipe, 1 << 16):
-                said[pipes[pipe]] += part
+                output[pipes[pipe]] += part
             else:
                 del pipes[pipe]
 
@@ -169,8 +169,10 @@ def _has_ended(pid: int) -> bool:
 
 
 def standing() -> dict[str, set[str]]:
-    """What trials may leave on this machine: children, what this process still has open, listening sockets of its own, and
-    shared memory with a name that no living process has (others come and go here, and use theirs)."""
+    """Return the resources that trials could leak: children, file descriptors, listeners and shared memory.
+
+    Shared memory counts only if no process has mapped it, because unrelated processes also create some.
+    """
     me = os.getpid()
     mine = {link for fd in os.listdir("/proc/self/fd") if (link := _link_of(fd))}
     listening = set()
@@ -212,7 +214,7 @@ def _parent(pid: str) -> int:
 
 
 def main() -> None:
-    """20 kills for each transport and world, and for each transport the worst and the median in milliseconds."""
+    """Print the median and worst latency per transport in milliseconds, by default over 20 kills."""
     number, *chosen = [int(sys.argv[1]) if len(sys.argv) > 1 else 20, *sys.argv[2:]]
     for transport in chosen or TRANSPORTS:
         seconds: list[float] = []
