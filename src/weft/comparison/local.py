@@ -36,6 +36,7 @@ class ThisMachine:
 
     def __enter__(self) -> Self:
         self.session = self.cluster.open(PRELOAD)
+        self.session.runs_trials = True
         return self
 
     def __exit__(self, *exc: object) -> None:

@@ -154,12 +154,13 @@ class Search:
 
     def _record_error(self, trial: Trial, error: WeftError) -> None:
         cause = cause_of(error)
+        fate = cause.removeprefix("it was ")  # as a script's failure begins
         if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
             # A storage problem is not the trial's fault, so it stops the search instead.
             self.error = self.error or RunFolderError(f"Trial {trial.number}: {cause}")
-        elif cause.startswith("killed by") and trial.killed < MAX_KILLS:
+        elif fate.startswith(("killed by", "frozen")) and trial.killed < MAX_KILLS:
             trial.killed += 1
-            self.watcher.on_killed(trial, f"one of its processes was {cause}")
+            self.watcher.on_killed(trial, f"one of its processes was {fate}")
         else:
             trial.state, trial.failure = "failed", cause
 
