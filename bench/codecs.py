@@ -40,7 +40,7 @@ import torch
 from harness import Sample, machine, ratio, save
 from torch import Tensor
 
-from weft.codecs.base import Gather, Keys
+from weft.codecs.base import CodecKeys, Gather
 from weft.codecs.error_feedback import CodecWrapper
 from weft.codecs.factory import build, build_codec
 from weft.codecs.fused.codecs import SWITCH, load_kernels
@@ -146,7 +146,7 @@ def torch_hooks() -> dict[str, Callable[[Tensor], object]]:
     }
 
 
-def exchange(feedback: CodecWrapper, x: Tensor, keys: Keys) -> None:
+def exchange(feedback: CodecWrapper, x: Tensor, keys: CodecKeys) -> None:
     """Run one exchange as one of two ranks, with no transfer time and a peer that sends the same payload."""
     exchanging = feedback.exchange(x, keys, 2)
     try:
@@ -168,7 +168,7 @@ def seconds(fn: Callable[[], object]) -> float:
     return time.perf_counter() - begin
 
 
-def time_exchange(feedback: CodecWrapper, x: Tensor, given: Tensor, keys: Keys, fused: bool) -> float:
+def time_exchange(feedback: CodecWrapper, x: Tensor, given: Tensor, keys: CodecKeys, fused: bool) -> float:
     given.copy_(x)
     with mock.patch.dict(os.environ, {SWITCH: str(int(fused))}):
         return seconds(lambda: exchange(feedback, given, keys))
@@ -188,7 +188,7 @@ def break_even(size: str, repeats: int, say: Callable[[str], None]) -> dict[str,
         times: dict[str, list[float]] = {kind: [] for kind in ["torch", "fused"][: 1 + (text in FUSED)]}
         for number, kind in enumerate(list(times) * (repeats + 1)):
             x = values[number : number + numel]
-            times[kind].append(time_exchange(feedback, x, given, Keys(1, number, 0), kind == "fused"))
+            times[kind].append(time_exchange(feedback, x, given, CodecKeys(1, number, 0), kind == "fused"))
         for kind, (_, *warm) in times.items():
             rate = 8e-9 * (4 * numel - feedback.codec.nbytes(numel)) / Sample(warm).median
             figures[f"{text.partition(':')[0]}_{size}_{kind}_pays_below_Gbps"] = round(rate, 1)
@@ -224,7 +224,7 @@ def main() -> None:
     segments = [("w", torch.Size((SIDE, SIDE)))]
     for text in SPECS:
         codec, feedback = build_codec(parse(text), segments), build(parse(text), segments, x)
-        payload = codec.encode(x, Keys(1, 0, 0)).clone()
+        payload = codec.encode(x, CodecKeys(1, 0, 0)).clone()
         times: dict[str, list[float]] = {
             "encode": [],
             "plain": [],
@@ -234,7 +234,7 @@ def main() -> None:
             "torch": [],
         }
         for number in range(-1, repeats):  # the first iteration is a warmup
-            keys = Keys(1, 1 + number, 0)
+            keys = CodecKeys(1, 1 + number, 0)
             now = {
                 "encode": seconds(lambda codec=codec, keys=keys: codec.encode(x, keys)),
                 "plain": seconds(lambda text=text: PLAIN[text](x)),

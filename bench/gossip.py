@@ -40,7 +40,7 @@ def peer(rank: int, listeners: Any, numel: int, means: int, answers: Any) -> Non
         link.barrier()
         begin = time.perf_counter()
         for _ in range(len(graph.rounds)):
-            link.mix([model], graph.takes(rank, number), graph.gives(rank, number))
+            link.mix([model], graph.in_weights(rank, number), graph.receivers(rank, number))
             number += 1
         link.barrier()
         seconds.append(time.perf_counter() - begin)

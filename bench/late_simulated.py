@@ -87,11 +87,11 @@ def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[flo
     idle, closing, pushed, late = list(range(WORKERS)), dict[int, list[int]](), dict[Any, tuple[int, Tensor]](), []
     while version < total:
         for worker in list(idle):
-            share = queue.take(worker, ahead=not patience.left(worker, now))
+            share = queue.take(worker, ahead=not patience.remaining_s(worker, now))
             if share is None:
                 continue
             idle.remove(worker)
-            patience.begins(worker, now)
+            patience.record_start(worker, now)
             values = versions[version]
             if pattern.predicts and version >= max(2, pattern.start):
                 values = predicted(values, versions[version - 1], versions[version - 2], pattern.ahead)
@@ -101,13 +101,13 @@ def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[flo
             seconds = (SLOW if dice.random() < 0.25 else 1) * dice.uniform(0.9, 1.1)
             begun += 1
             heapq.heappush(working, (now + seconds, begun, worker, share, version, gradient * (drawn.shape[1] / batch)))
-        waits = [left for worker in idle if 0 < (left := patience.left(worker, now)) < 1e9]
+        waits = [left for worker in idle if 0 < (left := patience.remaining_s(worker, now)) < 1e9]
         if waits and (not working or now + min(waits) < working[0][0]):
             now += min(waits) + 1e-9
             continue
         now, _, worker, share, read, gradient = heapq.heappop(working)
         idle.append(worker)
-        patience.ends(worker, now)
+        patience.record_finish(worker, now)
         pushed[share] = (read, gradient)
         if shares := queue.done(share):
             closing[share.batch] = shares

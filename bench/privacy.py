@@ -40,7 +40,7 @@ from weft.patterns.federated.client.clipped_gradients import ClippedGradients, f
 from weft.privacy.noise import RandomStream
 from weft.privacy.secure_sum.client import SecureClient
 from weft.privacy.secure_sum.messages import SecureReply, SecureRequest
-from weft.privacy.secure_sum.primitives import Layout, RingVector, Terms
+from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 from weft.privacy.secure_sum.server import secure_sum
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.tasks.hospitals import NUM_SITES, Hospitals
@@ -129,7 +129,7 @@ def time_steps(task: weft.Task, rounds: int, steps: int) -> tuple[str, Sample, S
 
 def secure_round() -> tuple[int, float]:
     """Sum random vectors securely. Return the most bytes that a client uploads, and the CPU seconds of all parties."""
-    layout = Layout(2, PARAMETERS)  # the two wide elements hold the weight and the loss
+    layout = RingLayout(2, PARAMETERS)  # the two wide elements hold the weight and the loss
     keys = {str(client): ec.generate_private_key(ec.SECP256R1()) for client in range(CLIENTS)}
     terms = Terms({name: key.public_key() for name, key in keys.items()}, CLIENTS // 2 + 1, layout, bytes(32))
     inputs = {name: RingVector(layout, RandomStream().read(layout.nbytes)) for name in keys}

@@ -62,7 +62,7 @@ from weft.events import Event, read_events
 from weft.patterns import registry
 from weft.patterns.model_parallel.pipeline.schedule.schedules import names
 from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.testing.hosts import Host, hosts, why_not
 
 PARTS = ("memory", "step", "small", "schedules", "slowlink", "layouts")
@@ -442,7 +442,7 @@ def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
     settings = {"workers": 2, "steps": setup.steps, "batch": setup.batch, "partition": "shuffle", "device": "cpu"}
     config = make_config("codelm", "pipeline", "local", setup.task, {}, **settings)
     with open_cluster(config) as session:
-        known = prepare(config, session, Silent(), None)
+        known = prepare(config, session, SilentObserver(), None)
     assert known.facts.pipeline is not None
     open_facts = structs.replace(known.facts, pipeline=structs.replace(known.facts.pipeline, settled=None))
     result = {}

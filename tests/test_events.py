@@ -17,7 +17,7 @@ from tests.support.few_examples import few_examples
 import weft
 from weft import events
 from weft.events import Event, EventLog, read_events
-from weft.report.totals import Totals
+from weft.report.totals import RunTotals
 
 
 @few_examples
@@ -56,7 +56,7 @@ def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:
         values = {"first": step, "last": step, "examples": 8, "bytes_sent": 0}
         return Event(kind="ticks", member=member, step=step, time=step, values=values)
 
-    totals = Totals(3)
+    totals = RunTotals(3)
     totals.restore_history([tick(1, 1), tick(0, 1)], 1)
     for step in (2, 3):
         totals.add(tick(0, step))

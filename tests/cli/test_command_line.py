@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 from tests.support.disks import small
-from tests.support.recorded_runs import make_folder, whole_run
+from tests.support.recorded_runs import finished_run_events, make_folder
 from tests.support.reference import Regression
 from tests.support.tiers import rest_full
 
@@ -140,7 +140,7 @@ def test_one_task_or_pattern_can_be_looked_up(weft: Weft) -> None:
 
 @pytest.mark.full
 def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
-    make_folder(tmp_path / "runs" / "digits-1", whole_run())
+    make_folder(tmp_path / "runs" / "digits-1", finished_run_events())
     for given in ("runs", "runs/digits-2", "runs/digits-1/checkpoints"):
         status, _, err = weft(f"resume {given}")
         assert status == 2
@@ -169,7 +169,7 @@ def test_a_reader_that_goes_away_is_no_error(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Path) -> None:
-    make_folder(tmp_path / "ü", whole_run())
+    make_folder(tmp_path / "ü", finished_run_events())
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     command = [sys.executable, "-m", "weft", "ckpt", "list", str(tmp_path / "ü" / "x")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment)

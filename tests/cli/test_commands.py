@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.support.command_line import weft_command
-from tests.support.reference import Regression, distance, max_abs_difference, train_plainly
+from tests.support.reference import Regression, distance, max_abs_difference, train_reference
 
 import weft
 from weft.finished_run.difference import final_parameters
@@ -73,7 +73,7 @@ def run_dir(printed: dict[str, Any]) -> Path:
 def test_run(printed: dict[str, Any], run_dir: Path) -> None:
     assert (printed["world"], printed["steps"]) == (2, 6)
     assert printed["loss"] == json.loads((run_dir / "result.json").read_text())["loss"]
-    expected = train_plainly(Regression("adamw"), steps=6, batch=21, run_seed=3, clip=0.5)
+    expected = train_reference(Regression("adamw"), steps=6, batch=21, run_seed=3, clip=0.5)
     assert distance(final_parameters(run_dir), expected) <= 1e-9
 
 

@@ -15,22 +15,22 @@ import pytest
 from weft.clusters.base import Exited, MemberSpec, Output, ProcessHandle
 from weft.clusters.local import Local
 from weft.clusters.temporary_workers import call
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 pytestmark = pytest.mark.multiprocess
 PATIENCE_S = 60.0
 
 
-def speak_and_die(seat: ProcessHandle) -> None:
+def speak_and_die(handle: ProcessHandle) -> None:
     """When it is its turn: member 0 at once, member 1 after it."""
-    Path(seat.spec.payload["ready"]).touch()
-    wait_for(lambda: Path(seat.spec.payload["turn"]).exists())
-    print(f"last words of {seat.spec.member}", flush=True)
+    Path(handle.spec.payload["ready"]).touch()
+    wait_for(lambda: Path(handle.spec.payload["turn"]).exists())
+    print(f"last words of {handle.spec.member}", flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def send_gpu_variables(seat: ProcessHandle) -> None:
-    seat.send({name: os.environ.get(name) for name in ("PYTORCH_NVML_BASED_CUDA_CHECK", "CUDA_VISIBLE_DEVICES")})
+def send_gpu_variables(handle: ProcessHandle) -> None:
+    handle.send({name: os.environ.get(name) for name in ("PYTORCH_NVML_BASED_CUDA_CHECK", "CUDA_VISIBLE_DEVICES")})
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_workers_detect_gpus_as_plain_torch_does_unless_they_use_the_cpu(asked: 
     """The NVML check reports GPUs that torch cannot use with an old driver, and then every Adam step fails."""
     with Local().open([]) as session:
         payload = {"config": {"device": asked}, "facts": {"device": chosen} if chosen else None}
-        reply = call(session, Silent(), f"{__name__}:send_gpu_variables", payload)
+        reply = call(session, SilentObserver(), f"{__name__}:send_gpu_variables", payload)
     expected = {name: os.environ.get(name) for name in reply}
     assert reply == expected | ({"CUDA_VISIBLE_DEVICES": ""} if hidden else {})
 

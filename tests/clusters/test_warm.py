@@ -33,16 +33,16 @@ def anew() -> Iterator[None]:
         yield
 
 
-def tell(seat: ProcessHandle) -> None:
-    seat.send({"variable": os.environ.get("WEFT_TEST_VARIABLE", ""), "directory": os.getcwd(), "path": sys.path})
+def tell(handle: ProcessHandle) -> None:
+    handle.send({"variable": os.environ.get("WEFT_TEST_VARIABLE", ""), "directory": os.getcwd(), "path": sys.path})
 
 
-def leave_a_sleeper(seat: ProcessHandle) -> None:
-    seat.send({"sleeper": subprocess.Popen(["sleep", "60"]).pid})
+def leave_a_sleeper(handle: ProcessHandle) -> None:
+    handle.send({"sleeper": subprocess.Popen(["sleep", "60"]).pid})
 
 
-def linger(seat: ProcessHandle) -> None:
-    seat.send({"here": os.getpid()})
+def linger(handle: ProcessHandle) -> None:
+    handle.send({"here": os.getpid()})
     time.sleep(60)
 
 
@@ -96,10 +96,10 @@ def test_runs_share_it_until_the_end() -> None:
         assert session.pid != first
 
 
-def say_who_imported(seat: ProcessHandle) -> None:
+def say_who_imported(handle: ProcessHandle) -> None:
     import heavy  # type: ignore[import-not-found]
 
-    seat.send({"pid": heavy.PID, "own": os.getpid()})
+    handle.send({"pid": heavy.PID, "own": os.getpid()})
 
 
 @pytest.mark.multiprocess

@@ -14,7 +14,7 @@ from tests.support.codec_exchange import exchange_all
 from tests.support.tiers import rest_full
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys
+from weft.codecs.base import Codec, CodecKeys
 from weft.codecs.error_feedback import ErrorFeedback, MomentumCorrection
 from weft.codecs.factory import build, build_codec
 from weft.codecs.momentum import Momentum, RunningMomentum
@@ -24,7 +24,7 @@ from weft.codecs.sparsify import RandomBlocks, RandomK, TopK, largest, where_tru
 from weft.codecs.spec import CODECS, parse
 from weft.errors import ConfigError, UnknownName
 
-KEYS = Keys(12345, 67, 8)
+KEYS = CodecKeys(12345, 67, 8)
 SPECS = [
     "bf16", "fp16", "int8", "qsgd", "qsgd:7", "qsgd:1", "sign", "topk:0.01", "topk:1", "randomk:0.1", "blocks:0.2", "powersgd:2",
 ]  # fmt: skip
@@ -102,7 +102,7 @@ def test_qsgd_rounds_to_levels_and_is_right_on_average(levels: int) -> None:
     trials = 400
     for k in range(trials):
         out = torch.zeros(3000)
-        codec.add_to(out, codec.encode(x, Keys(0, k, 5)), Keys(0, k, 0))
+        codec.add_to(out, codec.encode(x, CodecKeys(0, k, 5)), CodecKeys(0, k, 0))
         total += out
         if k == 0:
             for block, got in zip(x.split(1024), out.split(1024), strict=True):
@@ -250,7 +250,7 @@ def test_random_choices_reach_everything_evenly(make_codec: Any) -> None:
     numel, rounds = 20_480, 600
     codec, seen = make_codec(), torch.zeros(20_480)
     for k in range(rounds):
-        codec.add_to(seen, codec.encode(torch.ones(numel), Keys(5, k, 0)), Keys(5, k, 0))
+        codec.add_to(seen, codec.encode(torch.ones(numel), CodecKeys(5, k, 0)), CodecKeys(5, k, 0))
     share = codec.nbytes(numel) / 4 / numel
     assert seen.sum() == pytest.approx(rounds * share * numel)
     assert seen.min() > 0 if share > 0.02 else seen.mean() == pytest.approx(rounds * share)
@@ -307,7 +307,7 @@ def test_what_is_sent_and_what_is_left_is_what_was_given(spec: str, numel: int, 
     for k in range(20):
         xs = [given_tensor(numel, 100 * k + r, torch.float64) for r in range(world)]
         given_in_all += sum(xs)
-        exchange_all([f.exchange(x, Keys(5, k, r), world) for r, (f, x) in enumerate(zip(ranks, xs, strict=True))])
+        exchange_all([f.exchange(x, CodecKeys(5, k, r), world) for r, (f, x) in enumerate(zip(ranks, xs, strict=True))])
         assert all(torch.equal(x, xs[0]) for x in xs), "the same bits on every rank"
         came += xs[0]
     waits = sum(f.residual for f in ranks)
@@ -354,7 +354,7 @@ def test_a_state_that_is_saved_and_loaded_goes_on_bit_for_bit(spec: str, momentu
 
     def step(feedbacks: list[Any], k: int) -> Tensor:
         xs = [given_tensor(numel, 10 * k + r) for r in range(2)]
-        exchange_all([f.exchange(x, Keys(5, k, r), 2) for r, (f, x) in enumerate(zip(feedbacks, xs, strict=True))])
+        exchange_all([f.exchange(x, CodecKeys(5, k, r), 2) for r, (f, x) in enumerate(zip(feedbacks, xs, strict=True))])
         return xs[0]
 
     ranks = [fresh(), fresh()]
@@ -401,7 +401,7 @@ def test_powersgd_is_the_papers_algorithm() -> None:
         matrices = [x[: n * m].view(n, m) + e for x, e in zip(xs, errors, strict=True)]
         vectors = sum(x[n * m :] for x in xs)
         mean = sum(matrices) / world
-        exchange_all([f.exchange(x, Keys(5, k, 0), world) for f, x in zip(ranks, xs, strict=True)])
+        exchange_all([f.exchange(x, CodecKeys(5, k, 0), world) for f, x in zip(ranks, xs, strict=True)])
         if q is None:  # drawn inside: read from the result's row space is not possible, so take it from a fresh codec
             q = PowerSgd(r, segments, seed=1)._first_q(xs[0]).view(r, m).T
         p, _ = torch.linalg.qr(mean @ q)
@@ -476,7 +476,7 @@ def test_at_full_rate_it_is_the_optimizers_own_momentum(make_codec: Any) -> None
     for k in range(10):
         xs = [given_tensor(numel, 10 * k + r, torch.float64) for r in range(world)]
         torchs.grad = sum(xs)
-        exchange_all([f.exchange(x, Keys(5, k, r), world) for r, (f, x) in enumerate(zip(ranks, xs, strict=True))])
+        exchange_all([f.exchange(x, CodecKeys(5, k, r), world) for r, (f, x) in enumerate(zip(ranks, xs, strict=True))])
         mine.grad = xs[0]
         for optimizer in optimizers:
             optimizer.step()
@@ -502,14 +502,14 @@ def test_deep_gradient_compression_is_its_equations() -> None:
         want = torch.where(mask, v, 0.0)
         u, v = torch.where(mask & waited, 0.0, u), torch.where(mask, 0.0, v)
         got = x.clone()
-        exchange_all([dgc.exchange(got, Keys(5, step, 0), 1)])
+        exchange_all([dgc.exchange(got, CodecKeys(5, step, 0), 1)])
         assert torch.allclose(got, want, atol=1e-6)
     assert kept > k, "else masking all would have passed, too"
 
 
 def test_the_ratio_falls_over_the_warm_up() -> None:
     dgc = MomentumCorrection(TopK(0.01), SGD, 10, [("x", torch.Size((1000,)))], torch.zeros(1000))
-    sizes = [exchange_all([dgc.exchange(given_tensor(1000, k), Keys(5, k, 0), 1)]) for k in range(12)]
+    sizes = [exchange_all([dgc.exchange(given_tensor(1000, k), CodecKeys(5, k, 0), 1)]) for k in range(12)]
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[:3] == [4 * kept + 4 + 4 for kept in (1000, 100, 50)], "values with offsets, a count, a scale"
     assert sizes[10] == sizes[11] == 4 * 10 + 4 + 4
@@ -525,7 +525,7 @@ def test_the_rank_falls_over_the_warm_up_and_nothing_is_lost() -> None:
     for k in range(12):
         given = given_tensor(numel, k, torch.float64)
         before, joined = feedback.residual + given, given.clone()
-        sizes.append(exchange_all([feedback.exchange(joined, Keys(5, k, 0), 1)]) // 8)
+        sizes.append(exchange_all([feedback.exchange(joined, CodecKeys(5, k, 0), 1)]) // 8)
         assert sizes[-1] == feedback.codec.nbytes(numel) // 4
         assert torch.allclose(joined + feedback.residual, before, rtol=0, atol=1e-12 * float(before.abs().max()))
         left = torch.linalg.matrix_norm((before - joined)[:2400].view(60, 40))

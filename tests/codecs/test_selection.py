@@ -7,12 +7,12 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
+from tests.support.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
 from tests.support.few_examples import few_examples
 
 from weft.codecs.selection import (
     MIN_GAIN,
-    Choice,
+    CodecChoice,
     ExchangeOption,
     advice,
     break_even,
@@ -45,11 +45,11 @@ def named(found: list[ExchangeOption]) -> list[ExchangeOption]:
 
 
 def test_a_slow_link_takes_the_strongest_and_a_quick_one_none() -> None:
-    at_100_mbit = choose(WHOLE, [BF16, TOPK], LinkSpeed(1e-3, 12.5e6), 25_000_000)
-    assert at_100_mbit == Choice(
+    at_100_mbit = choose(UNCOMPRESSED, [BF16, TOPK], LinkSpeed(1e-3, 12.5e6), 25_000_000)
+    assert at_100_mbit == CodecChoice(
         "topk:0.01", "at 100 Mbit/s, exchanging 25 MB takes 2 s uncompressed and 47 ms compressed, a 43x speedup"
     )
-    inside = choose(WHOLE, [BF16, TOPK], FAST, 25_000_000)
+    inside = choose(UNCOMPRESSED, [BF16, TOPK], FAST, 25_000_000)
     assert inside.compress == "none"
     assert (
         inside.why == "at 160 Gbit/s, exchanging 25 MB takes 1.27 ms uncompressed, and no codec makes that 1.2x faster"
@@ -66,8 +66,8 @@ def test_a_transfer_that_backward_hides_needs_no_codec(share, hidden_s, chosen):
 
 def test_what_computing_hides_pays_nothing() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
-    assert choose(WHOLE, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"
-    hidden = choose(WHOLE, [TOPK], slow, 25_000_000, between_s=20.0)
+    assert choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"
+    hidden = choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, between_s=20.0)
     assert hidden.compress == "none"
     assert "next to 20 s of compute" in hidden.why
 
@@ -76,8 +76,8 @@ def test_a_stronger_codec_must_pay_for_itself() -> None:
     """Not against the whole, but against the gentler one."""
     link = LinkSpeed(1e-5, 300e6)
     assert BF16.seconds(link) > TOPK.seconds(link)
-    assert choose(WHOLE, [BF16, TOPK], link, 25_000_000, between_s=0.1).compress == "bf16"
-    assert choose(WHOLE, [TOPK], link, 25_000_000, between_s=0.1).compress == "topk:0.01"
+    assert choose(UNCOMPRESSED, [BF16, TOPK], link, 25_000_000, between_s=0.1).compress == "bf16"
+    assert choose(UNCOMPRESSED, [TOPK], link, 25_000_000, between_s=0.1).compress == "topk:0.01"
 
 
 @few_examples
@@ -121,15 +121,15 @@ def test_below_the_break_even_it_pays_and_above_it_does_not(
 
 def test_the_advice_is_a_sentence() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
-    said = advice(probe_of(slow, choose(WHOLE, [BF16, TOPK], slow, 25_000_000)))
+    said = advice(probe_of(slow, choose(UNCOMPRESSED, [BF16, TOPK], slow, 25_000_000)))
     assert (
         said
         == "Use --compress topk:0.01: at 100 Mbit/s, exchanging 25 MB takes 2 s uncompressed and 47 ms compressed, a 43x speedup."
     )
-    assert advice(probe_of(FAST, choose(WHOLE, [BF16], FAST, 25_000_000))) == (
+    assert advice(probe_of(FAST, choose(UNCOMPRESSED, [BF16], FAST, 25_000_000))) == (
         "No codec is faster at 160 Gbit/s. Send gradients uncompressed."
     )
-    hidden = advice(probe_of(slow, choose(WHOLE, [TOPK], slow, 25_000_000, 20.0), 20.0))
+    hidden = advice(probe_of(slow, choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, 20.0), 20.0))
     assert hidden.startswith("Send gradients uncompressed: at 100 Mbit/s")
     assert "43x faster with topk:0.01" in hidden
 

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from tests.support.links import connect_inproc
 from tests.support.tiers import rest_full
 
-from weft.comm.channel import Channel, close_all, fail_together, pack_message, unpack_message
+from weft.comm.channel import TensorChannel, close_all, fail_together, pack_message, unpack_message
 from weft.comm.collectives import RingLink
-from weft.comm.framing import Kind
+from weft.comm.framing import FrameKind
 from weft.comm.inproc import inproc_endpoints
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError, Mismatch
@@ -38,10 +38,13 @@ def test_what_is_packed_comes_out(kinds: list[tuple[list[int], torch.dtype]]) ->
 
 
 @pytest.fixture
-def ends() -> Iterator[tuple[Channel, Channel]]:
+def ends() -> Iterator[tuple[TensorChannel, TensorChannel]]:
     endpoints = inproc_endpoints(2)
     first, second = (connect_inproc(rank, 2, endpoints, 1000.0) for rank in range(2))
-    sender, receiver = Channel(first, True, peer=7, deadline_s=2.0), Channel(second, False, peer=4, deadline_s=2.0)
+    sender, receiver = (
+        TensorChannel(first, True, peer=7, deadline_s=2.0),
+        TensorChannel(second, False, peer=4, deadline_s=2.0),
+    )
     yield sender, receiver
     close_all([sender, receiver], CommError("the test has ended"))
     for channel in (sender, receiver):
@@ -49,7 +52,7 @@ def ends() -> Iterator[tuple[Channel, Channel]]:
         channel.link.close()
 
 
-def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[Channel, Channel]) -> None:
+def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     for k in range(5):
         sender.send((k,), [torch.full((3,), float(k)), torch.tensor(k)])
@@ -63,14 +66,14 @@ def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[Channel
 
 
 @pytest.mark.full
-def test_what_never_comes_is_an_error_that_names_who_is_late(ends: tuple[Channel, Channel]) -> None:
+def test_what_never_comes_is_an_error_that_names_who_is_late(ends: tuple[TensorChannel, TensorChannel]) -> None:
     _, receiver = ends
     receiver.expect(1)
     with pytest.raises(CommError, match="Timed out after 2 s"):
         receiver.take((0,))
 
 
-def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[Channel, Channel]) -> None:
+def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     receiver.expect(1)
     threading.Timer(0.2, lambda: sender.link.fail(CommError("gone for a reason"))).start()
@@ -78,7 +81,7 @@ def test_a_sender_that_dies_is_seen_by_who_waits(ends: tuple[Channel, Channel]) 
         receiver.take((0,))
 
 
-def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Channel]) -> None:
+def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, _ = ends
     sender.deadline_s = 0.1
     sender._pending = 1  # that no thread carries
@@ -88,7 +91,7 @@ def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Cha
 
 
 @pytest.mark.full
-def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[Channel, Channel]) -> None:
+def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[TensorChannel, TensorChannel]) -> None:
     sender, receiver = ends
     receiver.deadline_s = sender.deadline_s = 1.5
     receiver.expect(1)
@@ -98,7 +101,7 @@ def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[Channel, Ch
 
 
 @pytest.mark.parametrize("waits_s", rest_full([0.0, 0.2]))
-def test_who_closes_amid_a_message_says_why(ends: tuple[Channel, Channel], waits_s: float) -> None:
+def test_who_closes_amid_a_message_says_why(ends: tuple[TensorChannel, TensorChannel], waits_s: float) -> None:
     sender, receiver = ends
     receiver.expect(1)
     time.sleep(waits_s)  # its thread is in the link's call
@@ -116,7 +119,10 @@ def test_messages_that_move_on_may_take_longer_than_the_deadline_together() -> N
     listeners = [listen() for _ in range(2)]
     with ThreadPoolExecutor() as pool:
         first, second = pool.map(lambda rank: connect(rank, listeners), range(2))
-    sender, receiver = Channel(first, True, peer=1, deadline_s=2.0), Channel(second, False, peer=0, deadline_s=2.0)
+    sender, receiver = (
+        TensorChannel(first, True, peer=1, deadline_s=2.0),
+        TensorChannel(second, False, peer=0, deadline_s=2.0),
+    )
     for k in range(3):
         sender.send((k,), [torch.full((10_000_000,), float(k))])
 
@@ -144,7 +150,9 @@ def connect(rank: int, listeners: list[socket.socket]) -> RingLink:
 @pytest.mark.full
 def test_who_waits_at_one_channel_hears_of_what_is_wrong_with_another() -> None:
     links = [connect_inproc(0, 2, inproc_endpoints(2), 1000.0) for _ in range(2)]
-    sender, receiver = (Channel(link, sends, peer=1, deadline_s=20.0) for link, sends in zip(links, (True, False)))
+    sender, receiver = (
+        TensorChannel(link, sends, peer=1, deadline_s=20.0) for link, sends in zip(links, (True, False))
+    )
     fail_together([sender, receiver])
     links[0].send = lambda tensor: (_ for _ in ()).throw(MemoryError("no room to pack it"))  # type: ignore[method-assign]
     receiver.expect(1)
@@ -169,10 +177,10 @@ def test_who_sends_needs_nobody_to_receive_yet() -> None:
 def test_who_only_sends_hears_of_the_end_behind_many_signs_of_life() -> None:
     first, second = inproc_endpoints(2)
     for _ in range(7):
-        second._send(0, second._control(Kind.PONG), ())
+        second._send(0, second._control(FrameKind.PONG), ())
     second.close(CommError("the loss was NaN"))
     with pytest.raises(CommError, match="the loss was NaN"):
-        first.look([1], "a test")
+        first.poll([1], "a test")
     first.close()
 
 

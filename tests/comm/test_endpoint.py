@@ -16,7 +16,7 @@ from tests.support.tiers import rest_full
 from weft.comm import endpoint as endpoint_module
 from weft.comm import framing, tcp_connection
 from weft.comm.endpoint import Arrival, Endpoint, Event, Joined, Lost, Silent
-from weft.comm.framing import HEADER_BYTES, Head, Kind, Meta
+from weft.comm.framing import HEADER_BYTES, FrameKind, Head, Meta
 from weft.comm.inproc import inproc_endpoints
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
@@ -268,7 +268,7 @@ def test_the_end_of_a_frame_that_comes_in_one_turn_with_the_rest_wakes_its_reade
     memory = bytearray(len(sent))
     receiving = second.irecv(0, lambda head: [memoryview(memory)])
     sock = first._connected[1].sock
-    sock.send(framing.encode_head(Head(Kind.DATA, 0, 0, 0, Meta("data").encode(), len(sent))) + sent[:1])
+    sock.send(framing.encode_head(Head(FrameKind.DATA, 0, 0, 0, Meta("data").encode(), len(sent))) + sent[:1])
     until = time.monotonic() + 1.0
     while not receiving.views and time.monotonic() < until:
         second._progress(0.01)
@@ -308,7 +308,7 @@ def test_a_payload_that_trickles_in_is_a_sign_of_life() -> None:
     second.deadline_s = 1.0  # of silence; the whole takes longer
     sent = bytes(range(250)) * 20
     sock = first._connected[1].sock
-    sock.send(framing.encode_head(Head(Kind.DATA, 0, 0, 0, Meta("data").encode(), len(sent))))
+    sock.send(framing.encode_head(Head(FrameKind.DATA, 0, 0, 0, Meta("data").encode(), len(sent))))
 
     def trickle() -> None:
         for at in range(0, len(sent), 200):
@@ -335,7 +335,7 @@ def test_what_was_sent_arrives_though_its_sender_has_closed_before_it_read_a_sig
     first, second = Mesh(2).members
     sent = bytes(range(250)) * 10_000
     first.isend(1, 0, Meta("data").encode(), [sent])
-    second._send(0, second._control(Kind.PONG), ())
+    second._send(0, second._control(FrameKind.PONG), ())
     wait = in_thread(first.close)
     time.sleep(0.1)  # so that it closes before anything is read, if it will
     assert receive(second, len(sent)) == sent
@@ -350,7 +350,7 @@ def test_what_was_sent_is_taken_though_a_sign_of_life_finds_its_sender_gone() ->
     first.close()
     for k in range(3):
         for _ in range(3):
-            second._send(0, second._control(Kind.PONG), ())
+            second._send(0, second._control(FrameKind.PONG), ())
             time.sleep(0.01)  # the kernel of the one that is gone answers that it is
         assert receive(second, 1000) == bytes([k]) * 1000
     lost = second.recv_any()
@@ -452,7 +452,7 @@ def test_strangers_do_not_disturb(noise: bytes) -> None:
 def data(
     sender: int = 1, incarnation: int = 0, payload: int = 0, version: int = framing.VERSION, meta: int = 0
 ) -> bytes:
-    return framing._HEADER.pack(framing.MAGIC, version, Kind.DATA, sender, incarnation, meta, 1, payload)
+    return framing._HEADER.pack(framing.MAGIC, version, FrameKind.DATA, sender, incarnation, meta, 1, payload)
 
 
 @pytest.mark.parametrize(
@@ -476,12 +476,12 @@ def data(
         (data(payload=1000) + b"x" * 999, True, "connection closed in the middle of a message"),
         (data()[:-1], True, "connection closed in the middle of a message"),
         (
-            framing.encode_head(Head(Kind.GOODBYE, 1, 0, 0, b"\xc1", 0)),
+            framing.encode_head(Head(FrameKind.GOODBYE, 1, 0, 0, b"\xc1", 0)),
             False,
             "it sent invalid data: The frame's metadata",
         ),
-        (framing.encode_head(Head(Kind.HELLO, 1, 5, 0, b"", 0)), False, "unexpected HELLO"),
-        (framing.encode_head(Head(Kind.PING, 1, 0, 0, b"", 9)), False, "unexpected PING of 9 bytes"),
+        (framing.encode_head(Head(FrameKind.HELLO, 1, 5, 0, b"", 0)), False, "unexpected HELLO"),
+        (framing.encode_head(Head(FrameKind.PING, 1, 0, 0, b"", 9)), False, "unexpected PING of 9 bytes"),
     ],
     ids=["noise", "version", "huge", "promise", "metadata", "epoch", "sender", "cut", "header", "bye", "hello", "ping"],
 )

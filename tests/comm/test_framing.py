@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft.comm import framing
-from weft.comm.framing import Head, Kind, Meta, Reader
+from weft.comm.framing import FrameKind, FrameReader, Head, Meta
 from weft.errors import CommError
 
 metas = st.builds(
@@ -23,7 +23,7 @@ metas = st.builds(
     tag=st.text(max_size=50),
 )
 frames = st.tuples(
-    st.sampled_from(Kind),
+    st.sampled_from(FrameKind),
     st.integers(0, 2**32 - 1),
     st.integers(0, 2**32 - 1),
     st.integers(0, 2**64 - 1),
@@ -32,14 +32,14 @@ frames = st.tuples(
 )
 
 
-def encode(frame: tuple[Kind, int, int, int, Meta, bytes]) -> bytes:
+def encode(frame: tuple[FrameKind, int, int, int, Meta, bytes]) -> bytes:
     kind, sender, incarnation, seq, meta, payload = frame
     return framing.encode_head(Head(kind, sender, incarnation, seq, meta.encode(), len(payload))) + payload
 
 
-def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head, bytes]], Reader]:
+def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head, bytes]], FrameReader]:
     """Frames in ``data``, which comes in pieces of ``format_upper_bound`` bytes; payloads are placed in ``split`` views."""
-    reader, out = Reader(), []
+    reader, out = FrameReader(), []
     memory = bytearray()
     while True:
         space = reader.space()
@@ -95,7 +95,7 @@ def test_a_broken_header_costs_no_memory(frame: tuple, position: int, flip: int)
     """It is refused, or it promises other lengths; memory is taken for metadata up to its limit only."""
     encoded = bytearray(encode(frame)[: framing.HEADER_BYTES])
     encoded[position] ^= flip
-    reader = Reader()
+    reader = FrameReader()
     space = reader.space()
     assert space is not None
     space[:] = encoded

@@ -18,7 +18,7 @@ from tests.support.tiers import rest_soak
 from weft.comm import framing
 from weft.comm.collectives import RingLink
 from weft.comm.endpoint import Arrival, allocate
-from weft.comm.framing import Head, Kind, Meta, Reader
+from weft.comm.framing import FrameKind, FrameReader, Head, Meta
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError, DeadlineExceeded
 
@@ -47,7 +47,7 @@ class Growth:
 
 
 def hello(member: int, incarnation: int = 0) -> bytes:
-    return framing.encode_head(Head(Kind.HELLO, member, incarnation, 0, b"", 0))
+    return framing.encode_head(Head(FrameKind.HELLO, member, incarnation, 0, b"", 0))
 
 
 @pytest.mark.parametrize("frames", rest_soak([5000, 60_000]))
@@ -55,7 +55,7 @@ def test_the_reader_takes_anything(frames: int, memory_is_bounded: Growth) -> No
     """It ends with whole frames, within one, or with a CommError; never with another error, never with more than came."""
     seen = {"whole": 0, "within": 0, "refused": 0}
     for k, (dice, stream) in enumerate(streams("reader", frames)):
-        data, reader = b"".join(stream), Reader()
+        data, reader = b"".join(stream), FrameReader()
         whole = 0
         try:
             while True:
@@ -196,7 +196,7 @@ def test_a_link_ends_each_call_with_its_result_or_a_typed_error(frames: int) -> 
         meta = Meta("all_gather" if gather else "all_reduce sum", (shape,), ("float32",))
         payload = bytes(4 * (shape[0] * (3 if gather else 1)))
         sent = frame(dice, sender=0, meta=meta)[: framing.HEADER_BYTES]
-        head = Head(Kind.DATA, 0, 0, 1, meta.encode(), len(payload))
+        head = Head(FrameKind.DATA, 0, 0, 1, meta.encode(), len(payload))
         sent = mutate(dice, framing.encode_head(head) + payload)
         with listen() as listener, socket.create_connection(listener.getsockname()) as broken:
             broken.sendall(hello(0))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.link_kills import Trial, commit, standing
+from tests.support.link_kills import Trial, open_resources, run_trial
 
 from weft.comm.shm import supported
 
@@ -16,13 +16,13 @@ TOLD_S = 1.0
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(supported() is not None, reason=f"{supported()}")
 def test_every_survivor_is_told_who_is_gone() -> None:
-    before = standing()
+    before = open_resources()
     late = []
     for key in range(210):
         trial = Trial.draw(key)
-        for survivor in commit(trial):
+        for survivor in run_trial(trial):
             assert survivor.error.startswith("PeerLost: "), (key, trial, survivor)
             assert survivor.ranks == (trial.victim,), (key, trial, survivor)
             late += [(key, trial, survivor)] if survivor.seconds > TOLD_S else []
     assert late == []
-    assert {what: names - before[what] for what, names in standing().items()} == {what: set() for what in before}
+    assert {what: names - before[what] for what, names in open_resources().items()} == {what: set() for what in before}

@@ -20,7 +20,7 @@ from tests.support.tiers import rest_full
 
 from weft.comm import framing
 from weft.comm.endpoint import Arrival, Endpoint, Joined, Lost, Place, Sending
-from weft.comm.framing import Head, Kind, Meta
+from weft.comm.framing import FrameKind, Head, Meta
 from weft.comm.send_buffers import SendBufferPool
 from weft.comm.shm import Region, ShmEndpoint
 from weft.comm.shm.endpoint import MIN_LOAN_BYTES
@@ -228,14 +228,14 @@ def loan(number: int, offset: int, nbytes: int) -> bytes:
 
 
 BROKEN = {
-    "beyond": (Kind.LENT, loan(0, HEAP - 10, LARGE), b""),
-    "around": (Kind.LENT, loan(0, 2**64 - 1, 2), b""),
-    "huge": (Kind.LENT, loan(0, 0, 2**63), b""),
-    "nothing": (Kind.LENT, loan(0, 0, 0), b""),
-    "short": (Kind.LENT, b"short", b""),
-    "never lent": (Kind.RETURN, (5).to_bytes(8, "big"), b""),
-    "return of what": (Kind.RETURN, b"", b""),
-    "return with a payload": (Kind.RETURN, (5).to_bytes(8, "big"), b"payload"),
+    "beyond": (FrameKind.LENT, loan(0, HEAP - 10, LARGE), b""),
+    "around": (FrameKind.LENT, loan(0, 2**64 - 1, 2), b""),
+    "huge": (FrameKind.LENT, loan(0, 0, 2**63), b""),
+    "nothing": (FrameKind.LENT, loan(0, 0, 0), b""),
+    "short": (FrameKind.LENT, b"short", b""),
+    "never lent": (FrameKind.RETURN, (5).to_bytes(8, "big"), b""),
+    "return of what": (FrameKind.RETURN, b"", b""),
+    "return with a payload": (FrameKind.RETURN, (5).to_bytes(8, "big"), b"payload"),
 }
 
 
@@ -256,7 +256,7 @@ def test_a_frame_that_lies_ends_its_connection(how: str) -> None:
 
 def test_over_tcp_nothing_can_be_lent() -> None:
     liar, reader = Mesh(2).members
-    liar._connected[1].sock.sendall(framing.encode_head(Head(Kind.LENT, 0, 0, 1, loan(0, 0, LARGE), 0)))
+    liar._connected[1].sock.sendall(framing.encode_head(Head(FrameKind.LENT, 0, 0, 1, loan(0, 0, LARGE), 0)))
     lost = reader.recv_any(DEADLINE_S)
     assert isinstance(lost, Lost)
     assert "unexpected LENT" in lost.reason

@@ -13,7 +13,7 @@ from tests.support.tiers import rest_soak
 
 from weft.comm.endpoint import Endpoint
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Rendezvous, in_order, regroup
+from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Rendezvous, rank_order, regroup
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError
 
@@ -118,7 +118,7 @@ def test_a_silent_one_is_left_out_and_comes_in_again() -> None:
 
 
 def test_halves_that_were_apart_meet_with_the_larger_one_first() -> None:
-    assert in_order({0: (0, 1), 1: (0, 1), 2: (4, 2, 3), 3: (4, 2, 3), 4: (4, 2, 3), 5: ()}) == (4, 2, 3, 0, 1, 5)
+    assert rank_order({0: (0, 1), 1: (0, 1), 2: (4, 2, 3), 3: (4, 2, 3), 4: (4, 2, 3), 5: ()}) == (4, 2, 3, 0, 1, 5)
 
 
 def test_nobody_agrees_for_ever() -> None:

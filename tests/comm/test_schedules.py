@@ -10,7 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft import cost
-from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, Step, broadcast_tree, bytes_sent, chunk_bounds
+from weft.comm.all_reduce_algorithms import (
+    ALIGN,
+    NO_RANK,
+    SCHEDULES,
+    ScheduleStep,
+    broadcast_tree,
+    bytes_sent,
+    chunk_bounds,
+)
 
 
 @settings(max_examples=30)
@@ -36,7 +44,7 @@ def carry_out(algorithm: str, world: int, nbytes: int) -> list[list[Counter[int]
         assert span[0] % ALIGN == 0 or span == (nbytes, nbytes)
         return slice(-(-span[0] // ALIGN), -(-span[1] // ALIGN))
 
-    def advance(rank: int, step: Step) -> bool:
+    def advance(rank: int, step: ScheduleStep) -> bool:
         if step.to != NO_RANK and not sent[rank]:
             mail.setdefault((rank, step.to), deque()).append(held[rank][part(step.gives)])
             sent[rank] = True

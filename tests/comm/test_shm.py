@@ -27,7 +27,7 @@ from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch, Peer
 from weft.testing.conformance import (
     DEADLINE_S,
     DTYPES,
-    Outcome,
+    RankOutcome,
     assert_reduced,
     contribution,
 )
@@ -37,17 +37,17 @@ pytestmark = [
 ]
 
 
-def ranks(world: int, fn: Callable[[Any], Any], heap: int = HEAP) -> list[Outcome]:
+def ranks(world: int, fn: Callable[[Any], Any], heap: int = HEAP) -> list[RankOutcome]:
     """Run ``fn(link)`` in one thread per rank."""
     return shm(heap)(world)(fn)
 
 
-def forked_ranks(world: int, fn: Callable[[Any], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
+def forked_ranks(world: int, fn: Callable[[Any], Any], deadline_s: float = DEADLINE_S) -> list[RankOutcome]:
     """Run ``fn(link)`` in one process per rank, for tests that need signals or real parallelism."""
     return shm(processes=True)(world)(fn, deadline_s)
 
 
-def values(outcomes: list[Outcome]) -> list[Any]:
+def values(outcomes: list[RankOutcome]) -> list[Any]:
     return [outcome.get() for outcome in outcomes]
 
 

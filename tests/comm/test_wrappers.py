@@ -28,7 +28,7 @@ from weft.testing import (
     slow_loading,
     throttle,
 )
-from weft.testing.conformance import Outcome
+from weft.testing.conformance import RankOutcome
 
 ALL = [
     kill(rank=2, step=5),
@@ -44,7 +44,7 @@ ALL = [
 ]
 
 
-def run(transport: str, faults: list[Fault], deadline_s: float = 20.0) -> list[Outcome]:
+def run(transport: str, faults: list[Fault], deadline_s: float = 20.0) -> list[RankOutcome]:
     """Three ranks, four steps of two all-reduces each; what each rank has, or the step and error that ended it."""
 
     def fn(link: Link) -> tuple[int, object]:

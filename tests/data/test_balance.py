@@ -19,7 +19,7 @@ from weft.data.load_balancing import (
     HALF,
     MAX_FIXED,
     Balancer,
-    Decision,
+    Rebalancing,
     TimingModel,
     best_batch_sizes,
     decide,
@@ -61,7 +61,7 @@ def test_no_share_falls_below_the_least() -> None:
     assert balancer.shares == (26, 8, 26)
 
 
-def run(balancer: Balancer, seconds: Seconds, steps: int) -> list[Decision]:
+def run(balancer: Balancer, seconds: Seconds, steps: int) -> list[Rebalancing]:
     found = []
     for _ in range(steps):
         if (decision := balancer.observe([seconds(r, n) for r, n in enumerate(balancer.shares)])) is not None:

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 import torch
-from tests.support.reference import Augmented, Odd, Regression, distance, train_plainly
+from tests.support.reference import Augmented, Odd, Regression, distance, train_reference
 from tests.support.state_equality import assert_same
 from tests.support.training import EQUAL
 from torch import nn
@@ -81,7 +81,9 @@ class Normalized(Regression):
 def test_equals_one_process(tmp_path, task, pattern, settings):
     settings = RUN | {"batch": 24} | settings
     result = weft.run(task, pattern, run_dir=tmp_path / "run", **settings)
-    expected = train_plainly(task, steps=settings["steps"], batch=settings["batch"], run_seed=3, clip=pattern.clip_norm)
+    expected = train_reference(
+        task, steps=settings["steps"], batch=settings["batch"], run_seed=3, clip=pattern.clip_norm
+    )
     assert distance(final_parameters(result.run_dir), expected) <= EQUAL
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 from tests.support.joining import Joiners, Watcher, events_of
 from tests.support.parameter_server import Constant
-from tests.support.reference import Odd, distance, train_plainly
-from tests.support.split import Broad
+from tests.support.reference import Odd, distance, train_reference
+from tests.support.split import Compressible
 from tests.support.training import EQUAL, STEPS, train
 
 from weft import Gossip, ParameterServer
@@ -41,7 +41,7 @@ class Placed(Odd):
 
 
 def one_process(task, steps=STEPS):
-    return train_plainly(task, steps=steps, batch=24, run_seed=3)
+    return train_reference(task, steps=steps, batch=24, run_seed=3)
 
 
 @pytest.mark.parametrize(
@@ -94,8 +94,8 @@ class Unordered(Constant):
 @pytest.mark.parametrize("codec", ["topk:0.1", "int8", "sign"])
 def test_compressed_pushes_equal_those_from_cpus(tmp_path, codec):
     pattern = ParameterServer(servers=2, compress=codec)
-    got = train(tmp_path / "gpu", Broad(), 1, pattern=pattern, device="cuda", **ON_GPUS)
-    assert distance(got, train(tmp_path / "cpu", Broad(), 1, pattern=pattern, device="cpu", batch=24)) <= EQUAL
+    got = train(tmp_path / "gpu", Compressible(), 1, pattern=pattern, device="cuda", **ON_GPUS)
+    assert distance(got, train(tmp_path / "cpu", Compressible(), 1, pattern=pattern, device="cpu", batch=24)) <= EQUAL
 
 
 @pytest.mark.soak
@@ -123,7 +123,7 @@ def test_a_worker_joins_with_or_without_a_gpu(tmp_path, monkeypatch, name, has_g
     with ThreadPoolExecutor(1) as pool:
         joiners = Joiners(pool, lambda: task)
         got = train(tmp_path, task, workers, pattern=pattern, observer=Watcher(open=join), steps=40, **size, **ON_GPUS)
-    assert all(stay.ended for stay in joiners.ends())
+    assert all(stay.ended for stay in joiners.results())
     assert task.devices() == {f"cuda:{k}" for k in range(workers)} | {f"cuda:{workers}" if has_gpu else "cpu"}
     if name == "ps":
         assert distance(got, one_process(Odd(), 40)) <= EQUAL

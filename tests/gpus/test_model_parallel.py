@@ -17,9 +17,9 @@ import torch
 from tests.laws.test_reference import CASES
 from tests.laws.test_resume import Split
 from tests.laws.test_split import ByNorm
-from tests.support.pipeline import Idioms, MaskedBlocks
-from tests.support.reference import Regression, distance, train_plainly
-from tests.support.split import Broad, Dropped, ShortSequences, Wide, train
+from tests.support.pipeline import MaskedBlocks, TensorFactories
+from tests.support.reference import Regression, distance, train_reference
+from tests.support.split import Compressible, ShortSequences, Wide, WithDropout, train
 from tests.support.state_equality import assert_same
 from torch import nn
 
@@ -43,7 +43,7 @@ def row(name, tier, task, pattern, workers, *values):
 
 
 def reference(task, steps=JOB["steps"]):
-    return train_plainly(task, steps=steps, batch=JOB["batch"], run_seed=JOB["seed"])
+    return train_reference(task, steps=steps, batch=JOB["batch"], run_seed=JOB["seed"])
 
 
 def plan_of(run_dir):
@@ -99,14 +99,14 @@ def test_equals_one_process_and_resumes_exactly(tmp_path, task, pattern, workers
     [
         pytest.param(*case.values, id=case.id, marks=pytest.mark.gpus(case.values[2]["workers"]))
         for case in CASES
-        if isinstance(case.values[1], SplitPattern) and case.values[0] is not Idioms  # that task calls .cpu()
+        if isinstance(case.values[1], SplitPattern) and case.values[0] is not TensorFactories  # that task calls .cpu()
     ],
 )
 def test_the_cpu_cases_equal_one_process(tmp_path, make, pattern, settings, tolerance):
     settings = settings | {"device": "cuda", "link": "auto"}
     result = weft.run(make(), pattern, run_dir=tmp_path / "run", **settings)
     sizes = {"steps": settings["steps"], "batch": settings["batch"], "dtype": getattr(torch, settings["dtype"])}
-    expected = train_plainly(make(), run_seed=settings["seed"], clip=pattern.clip_norm, **sizes)
+    expected = train_reference(make(), run_seed=settings["seed"], clip=pattern.clip_norm, **sizes)
     assert distance(final_parameters(result.run_dir), expected) <= tolerance
 
 
@@ -158,8 +158,10 @@ def test_the_model_need_not_fit_on_one_gpu(tmp_path, monkeypatch, task, pattern,
 @pytest.mark.parametrize(
     ("task", "pattern", "workers", "groups"),
     [
-        row("sharded x tensor", "soak", Broad(), Mesh(sharded=2, tensor=2), 4, ["sharded", "tensor"]),
-        row("data x pipeline", "soak", Broad(), Mesh(data=2, pipeline=2, microbatches=2), 4, ["data", "pipeline"]),
+        row("sharded x tensor", "soak", Compressible(), Mesh(sharded=2, tensor=2), 4, ["sharded", "tensor"]),
+        row(
+            "data x pipeline", "soak", Compressible(), Mesh(data=2, pipeline=2, microbatches=2), 4, ["data", "pipeline"]
+        ),
     ],
 )
 def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers, groups):
@@ -177,7 +179,7 @@ def test_sent_bytes_match_the_plan(tmp_path, task, pattern, workers, groups):
 @pytest.mark.parametrize(
     ("task", "pattern", "workers"),
     [
-        row("tensor", "soak", Dropped(), Tensor(), 2),
+        row("tensor", "soak", WithDropout(), Tensor(), 2),
         row("sequence", "soak", ShortSequences(dropout=0.4), Tensor(sequence=True), 2),
     ],
 )

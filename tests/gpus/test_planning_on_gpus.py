@@ -23,7 +23,7 @@ from weft.errors import ConfigError, NotEquivalent
 from weft.patterns import registry
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.precision import SETTINGS, full_precision
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 # -- memory
 
@@ -67,7 +67,7 @@ def test_the_free_gpu_memory_is_measured_and_running_out_has_a_remedy(tmp_path, 
     monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * MB))
     config = make_config(Wide(4096), "allreduce", "local", {}, {}, 2, 1, partition="shuffle", steps=1)
     with open_cluster(config) as session:
-        assert prepare(config, session, Silent(), None).facts.gpu_memory_left == 8 * MB
+        assert prepare(config, session, SilentObserver(), None).facts.gpu_memory_left == 8 * MB
     with pytest.raises(ConfigError, match="GPU ran out of memory in the preflight"):
         weft.run(Wide(MB), steps=1, batch=2, run_dir=tmp_path / "run")
 

@@ -7,12 +7,12 @@ import shutil
 
 import pytest
 import torch
-from tests.laws.test_federated import BATCH, CLIENTS, ROUNDS, by_the_papers
+from tests.laws.test_federated import BATCH, CLIENTS, ROUNDS, train_federated_reference
 from tests.support.gossip import mean_of, train_peers
 from tests.support.joining import events_of
-from tests.support.parameter_server import Normed, Roomy
-from tests.support.reference import Augmented, Odd, Regression, distance, train_apart, train_plainly
-from tests.support.split import Broad
+from tests.support.parameter_server import LargeTensors, Normed
+from tests.support.reference import Augmented, Odd, Regression, distance, train_local_sgd, train_reference
+from tests.support.split import Compressible
 from tests.support.state_equality import assert_same
 from tests.support.training import EQUAL
 from torch import nn
@@ -86,11 +86,11 @@ class Stateful(Regression):
 
 
 def one_process(task):
-    return train_plainly(task, **PLAIN)
+    return train_reference(task, **PLAIN)
 
 
 def apart(**options):
-    return lambda task: train_apart(task, meet_at=[SAVED], **PLAIN, **options)
+    return lambda task: train_local_sgd(task, sync_at=[SAVED], **PLAIN, **options)
 
 
 def peers(graph, workers, rule):
@@ -98,7 +98,7 @@ def peers(graph, workers, rule):
 
 
 def scaffold(task):
-    return by_the_papers(task, sample=4, scaffold=True, server=ADAM)
+    return train_federated_reference(task, sample=4, scaffold=True, server=ADAM)
 
 
 def federated(**options):
@@ -123,12 +123,12 @@ RULES = [
     Combine("geometric"),
     Combine("clip"),
 ]
-SGD, ADAMW, LARGE = Regression("plain"), Regression("adamw"), Broad()
+SGD, ADAMW, LARGE = Regression("plain"), Regression("adamw"), Compressible()
 # fmt: off
 CASES = [
     row("ps-sparse", Odd(), ParameterServer(servers=2), one_process, tier="ci"),
     row("ps-replicas", ADAMW, ParameterServer(servers=3, replicas=2, accumulate=2), one_process),
-    row("ps-large-tensors", Roomy(), ParameterServer(), one_process, workers=3),
+    row("ps-large-tensors", LargeTensors(), ParameterServer(), one_process, workers=3),
     row("ps-batchnorm-clipped", Normed(), ParameterServer(servers=2, clip_norm=0.5), workers=4),
     row("ps-compressed", LARGE, ParameterServer(compress="bf16", compress_values="bf16")),
     row("ps-random", Augmented("adamw"), ParameterServer(), is_random=True),
@@ -146,8 +146,8 @@ CASES = [
         row(f"federated-scaffold-stack-{stack}", SGD, federated(control=True, server=ADAM, stack=stack), scaffold, tier=tier)
         for stack, tier in (("off", "ci"), ("on", "soak"))
     ),
-    row("federated-feddyn", SGD, federated(dynamic=0.3), lambda task: by_the_papers(task, sample=4, dyn=0.3, uniform=True)),
-    row("federated-fednova", Regression(), federated(normalise=True), lambda task: by_the_papers(task, sample=4, nova=True)),
+    row("federated-feddyn", SGD, federated(dynamic=0.3), lambda task: train_federated_reference(task, sample=4, dyn=0.3, uniform=True)),
+    row("federated-fednova", Regression(), federated(normalise=True), lambda task: train_federated_reference(task, sample=4, nova=True)),
     row("federated-fedbuff", SGD, federated(buffer=2, devices=PHONES, prox=0.5)),
     row("federated-fedbuff-stacked", SGD, federated(buffer=2, devices=PHONES, prox=0.5, stack="on")),
     *(row(f"federated-{rule}", Normed("plain"), federated(personal=Personal(rule))) for rule in ("tune", "head", "norms", "ditto")),

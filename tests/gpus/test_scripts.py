@@ -55,7 +55,7 @@ def unmodified(device, **lines):
     build = f"net.to({device!r}); batch = lambda step: batch_of(step, rank).to({device!r})"
     text = source(**lines | {"build": f"{lines.get('build', '')}\n{build}"})
     if device == "cuda":
-        start = "torch.cuda.set_device(this_process().seat.spec.member); init_process_group('nccl')"
+        start = "torch.cuda.set_device(this_process().handle.spec.member); init_process_group('nccl')"
         text = text.replace("init_process_group()", start)
     return from_source(text)()
 

@@ -6,7 +6,7 @@ import shutil
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tiers import rest_soak
 from tests.support.training import EQUAL, train
 from torch import nn
@@ -87,7 +87,7 @@ class Equipped(Regression):
 )
 def test_the_modules_of_a_task_move_with_its_model(tmp_path, pattern, more):
     found = train(tmp_path, Equipped(), 2, pattern=pattern, **SETTINGS | more)
-    assert distance(found, train_plainly(Equipped(), steps=6, batch=24, run_seed=3)) < EQUAL
+    assert distance(found, train_reference(Equipped(), steps=6, batch=24, run_seed=3)) < EQUAL
 
 
 class Average:
@@ -129,7 +129,7 @@ class Remembering(Equipped):
 
 
 def test_attributes_resume_on_either_type_of_device(tmp_path):
-    expected = train_plainly(Remembering(), steps=6, batch=24, run_seed=3)
+    expected = train_reference(Remembering(), steps=6, batch=24, run_seed=3)
     train(tmp_path, Remembering(), 1, **SETTINGS, save_every=1, keep=9)
     for step, device in ((4, "cuda"), (2, "cpu"), (4, "cuda")):  # the last checkpoint is from the CPU
         for path in (tmp_path / "run" / "checkpoints").iterdir():

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_plainly
+from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_reference
 from tests.support.tiers import rest_full, rest_soak
 
 import weft
 from weft.data import load_balancing
-from weft.data.load_balancing import Balancer, Decision
+from weft.data.load_balancing import Balancer, Rebalancing
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
@@ -35,7 +35,7 @@ def scripted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load_balancing, "HALF", 2)
     observe = Balancer.observe
 
-    def scripted(self: Balancer, seconds: Any) -> Decision | None:
+    def scripted(self: Balancer, seconds: Any) -> Rebalancing | None:
         assert len(seconds) == len(self.shares)
         return observe(self, [2 + (r + 1) * n for r, n in enumerate(self.shares)])
 
@@ -57,7 +57,7 @@ def changes(run_dir: str | Path) -> list[tuple[int, list[int]]]:
 @pytest.mark.parametrize(("name", "workers"), rest_full([("ragged", 3), ("odd", 4), ("adamw", 2)]))
 def test_balanced_run_equals_one_process(tmp_path: Path, name: str, workers: int) -> None:
     make, batch = TASKS[name]
-    expected = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
+    expected = train_reference(make(), steps=STEPS, batch=batch, run_seed=3)
     result = weft.run(make(), workers=workers, **settings(tmp_path, batch))
     assert distance(final_parameters(result.run_dir), expected) <= EQUAL
     found = changes(result.run_dir)
@@ -76,12 +76,12 @@ def prescribed(monkeypatch: pytest.MonkeyPatch) -> Callable[[list[tuple[int, lis
         at = dict(record)
         steps = {}
 
-        def observe(self: Balancer, seconds: Any) -> Decision | None:
+        def observe(self: Balancer, seconds: Any) -> Rebalancing | None:
             steps[self] = step = steps.get(self, 0) + 1
             if step not in at:
                 return None
             self.shares = tuple(at[step])
-            return Decision(self.shares, "as recorded")
+            return Rebalancing(self.shares, "as recorded")
 
         monkeypatch.setattr(Balancer, "observe", observe)
 
@@ -93,7 +93,7 @@ def test_uneven_local_batches_are_weighted_correctly(tmp_path: Path, prescribed:
     cuts = itertools.cycle([[1, 2, 5], [5, 1, 2], [0, 3, 5], [8, 0, 0]])
     record = [(step, shares) for step, shares in zip(range(1, 15), cuts, strict=False)]
     prescribed(record)
-    expected = train_plainly(Ragged(), steps=15, batch=8, run_seed=3)
+    expected = train_reference(Ragged(), steps=15, batch=8, run_seed=3)
     result = weft.run(Ragged(), workers=3, **settings(tmp_path, 8, steps=15))
     assert distance(final_parameters(result.run_dir), expected) <= EQUAL
     assert changes(result.run_dir) == record
@@ -137,7 +137,7 @@ def test_resume_can_change_world_size_and_balancing(tmp_path: Path, change: dict
     before = len(changes(tmp_path / "run"))
     assert before
     weft.resume(tmp_path / "run", task=Regression(), **change)
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     rebalanced = len(changes(tmp_path / "run")) > before
     assert rebalanced == (change.get("workers", 0) > 1)  # a resize resets the sizes, so they are rebalanced

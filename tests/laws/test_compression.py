@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import Odd, Regression, distance, train_apart, train_plainly
+from tests.support.reference import Odd, Regression, distance, train_local_sgd, train_reference
 from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 from torch import Tensor, nn, optim
@@ -43,7 +43,7 @@ BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5",
 def test_local_sgd_with_lossless_compression_equals_the_reference(
     tmp_path: Path, compress: str, workers: int, island: int
 ) -> None:
-    expected = train_apart(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
+    expected = train_local_sgd(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
     pattern = LocalSGD(every=4, island=island, compress=compress)
     assert distance(train(tmp_path, Odd(), workers, pattern=pattern, batch=17, steps=STEPS), expected) <= EQUAL
 
@@ -100,7 +100,7 @@ FULL_RATE = "topk:0.999999:full"  # sends all elements of small tensors, but app
     ),
 )
 def test_momentum_is_applied_once_with_any_schedule(tmp_path: Path, schedule: str, taken: bool, compress: str) -> None:
-    expected = train_plainly(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Cycled(schedule), steps=STEPS, batch=24, run_seed=3)
     pattern = AllReduce(compress=compress)
     got = train(tmp_path, Cycled(schedule), 2, pattern=pattern, batch=24, steps=STEPS)
     assert distance(got, expected) <= EQUAL
@@ -120,7 +120,7 @@ def test_run_fails_if_the_task_restores_the_optimizer_momentum(tmp_path: Path) -
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", rest_full([FULL_RATE, "topk:1:full"]))
 def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compress: str) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
     pattern = AllReduce(compress=compress, clip_norm=0.05)
     got = train(tmp_path, Regression(), 2, pattern=pattern, batch=24, steps=STEPS)
     assert distance(got, expected) <= EQUAL

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.reference import Regression, cast, distance, seed, train_plainly
+from tests.support.reference import Regression, cast, distance, seed, train_reference
 from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 from torch import Tensor, nn
@@ -57,7 +57,7 @@ def metrics_of(folder: Path) -> dict[str, float]:
     return [e.values for e in read_events(folder / "run" / "events.jsonl") if e.kind == "eval"][-1]
 
 
-def by_the_papers(
+def train_federated_reference(
     task: weft.Task,
     *,
     sample: int = CLIENTS,
@@ -171,7 +171,7 @@ class WithUnusedParameter(Regression):
 
 @pytest.mark.full
 def test_unused_parameter_is_not_updated(tmp_path: Path) -> None:
-    expected = train_plainly(WithUnusedParameter("plain"), steps=ROUNDS, batch=211, run_seed=3)
+    expected = train_reference(WithUnusedParameter("plain"), steps=ROUNDS, batch=211, run_seed=3)
     assert expected["spare"].tolist() == [1.0] * 3
     got = federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), task=WithUnusedParameter("plain"), batch=211)
     assert distance(got, expected) <= EQUAL
@@ -212,7 +212,7 @@ ALGORITHMS: dict[str, tuple[Federated, dict[str, Any]]] = {
 def test_equals_the_paper(tmp_path: Path, name: str, workers: int, stack: Any) -> None:
     pattern, same = ALGORITHMS[name]
     pattern = dataclasses.replace(pattern, clients=CLIENTS, rounds=ROUNDS, stack=stack)
-    expected = by_the_papers(Regression("plain"), partition="power-law", **same)
+    expected = train_federated_reference(Regression("plain"), partition="power-law", **same)
     assert distance(federated(tmp_path, pattern, workers, partition="power-law"), expected) <= EQUAL
 
 
@@ -261,7 +261,7 @@ def test_parameters_with_equal_gradients_are_corrected_once_each(
     tmp_path: Path, options: dict[str, Any], same: dict[str, Any]
 ) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=4, stack="on", **options)
-    expected = by_the_papers(Offsets("plain"), steps=4, **same)
+    expected = train_federated_reference(Offsets("plain"), steps=4, **same)
     assert distance(federated(tmp_path, pattern, task=Offsets("plain")), expected) <= EQUAL
 
 
@@ -271,11 +271,11 @@ def test_client_momentum_resets_each_round_and_enters_fednova_normalization(tmp_
     plain, nova = (Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=4, normalise=n) for n in (False, True))
     got = [federated(tmp_path / str(k), each, task=Regression()) for k, each in enumerate((plain, nova))]
     assert distance(*got) <= EQUAL
-    assert distance(got[0], by_the_papers(Regression(), steps=4)) <= EQUAL
+    assert distance(got[0], train_federated_reference(Regression(), steps=4)) <= EQUAL
     uneven = federated(
         tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS, normalise=True), task=Regression(), partition="power-law"
     )
-    assert distance(uneven, by_the_papers(Regression(), nova=True, partition="power-law")) <= EQUAL
+    assert distance(uneven, train_federated_reference(Regression(), nova=True, partition="power-law")) <= EQUAL
 
 
 # -- devices
@@ -293,7 +293,7 @@ def test_rounds_aggregate_the_clients_that_report(tmp_path: Path, workers: int, 
     fleet = Fleet(devices, [len(own) for own in owned], 2 * nbytes, buffer or 3, 3, 3 * (buffer > 0))
     rounds = list(islice(fleet.rounds(), ROUNDS))
     assert any(k > begin for k, each in enumerate(rounds) for begin in each.begins) == (buffer > 0)
-    expected = by_the_papers(Regression("plain"), drawn=rounds)
+    expected = train_federated_reference(Regression("plain"), drawn=rounds)
     assert distance(whole, expected) <= EQUAL
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, workers, save_every=3, faults=[raise_error(r, step=5) for r in range(workers)])
@@ -314,7 +314,7 @@ def test_stragglers_are_dropped_or_contribute_partial_updates(tmp_path: Path, pa
     rounds = [draw_round(pattern, 3, number, CLIENTS) for number in range(ROUNDS)]
     assert {len(each.clients) for each in rounds} == {4 if partial else 2}
     assert {len(each.parts) for each in rounds} == {2 if partial else 0}
-    expected = by_the_papers(Regression("plain"), epochs=3, drawn=rounds)
+    expected = train_federated_reference(Regression("plain"), epochs=3, drawn=rounds)
     assert distance(federated(tmp_path, pattern), expected) <= EQUAL
 
 
@@ -577,7 +577,7 @@ def test_no_state_leaks_between_clients(tmp_path: Path, task: weft.Task) -> None
     alone, two = (federated(tmp_path / str(n), pattern, n, task) for n in (1, 2))
     assert distance(two, alone) <= EQUAL
     if isinstance(task, Counted):
-        assert distance(alone, by_the_papers(task, steps=3)) <= EQUAL
+        assert distance(alone, train_federated_reference(task, steps=3)) <= EQUAL
 
 
 @pytest.mark.full
@@ -706,7 +706,7 @@ class MissingValidationClient(WithClients):
 @pytest.mark.full
 def test_task_can_assign_examples_to_clients(tmp_path: Path) -> None:
     got = federated(tmp_path / "own", Federated(rounds=2), task=WithClients("plain"), batch=211)
-    assert distance(got, train_plainly(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
+    assert distance(got, train_reference(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
     with pytest.raises(ConfigError, match="sample=6 exceeds the task's 5 clients"):
         federated(tmp_path / "many", Federated(sample=6, rounds=2), task=WithClients("plain"))
 

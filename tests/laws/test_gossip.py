@@ -36,7 +36,7 @@ def test_base_graph_reaches_exact_consensus_with_bounded_degree(peers: int, most
     values = np.random.default_rng(0).normal(size=peers)
     mixed = values
     for number, matrix in enumerate(graph.rounds):
-        assert max(len(graph.gives(peer, number)) for peer in range(peers)) <= most
+        assert max(len(graph.receivers(peer, number)) for peer in range(peers)) <= most
         assert (matrix >= 0).all()
         mixed = matrix @ mixed
     np.testing.assert_allclose(mixed, values.mean(), atol=1e-12)
@@ -55,9 +55,9 @@ def test_every_graph_converges_to_the_global_mean(name: str, peers: int) -> None
     values = np.arange(peers, dtype=float)
     mixed = values
     for number in range(graph.rounds_to_agree):
-        takes = [graph.takes(peer, number) for peer in range(peers)]
+        takes = [graph.in_weights(peer, number) for peer in range(peers)]
         assert all(
-            (i in graph.gives(j, number)) == (j in takes[i]) for i in range(peers) for j in range(peers) if i != j
+            (i in graph.receivers(j, number)) == (j in takes[i]) for i in range(peers) for j in range(peers) if i != j
         )
         mixed = np.array([sum(weight * mixed[j] for j, weight in each.items()) for each in takes])
     assert mixed.mean() == pytest.approx(values.mean())
@@ -72,7 +72,7 @@ def test_rounds_to_spread_is_the_worst_case_broadcast_time(name: str) -> None:
         for peer in range(11):
             heard, number = {peer}, begin
             while len(heard) < 11:
-                heard |= {i for i in range(11) if heard & graph.takes(i, number).keys()}
+                heard |= {i for i in range(11) if heard & graph.in_weights(i, number).keys()}
                 number += 1
             latest = max(latest, number - begin)
     assert graph.rounds_to_spread == latest
@@ -82,12 +82,12 @@ def test_edges_from_a_file(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("# a chain\n0 1\n1,2  # and on\n\n2 3\r\n")
     graph = make_graph(f"file:{path}", 4)
-    assert [graph.gives(1, number) for number in range(2)] == [[0, 2], []]
-    assert graph.takes(1, 0) == pytest.approx({0: 1 / 3, 1: 1 / 3, 2: 1 / 3})
+    assert [graph.receivers(1, number) for number in range(2)] == [[0, 2], []]
+    assert graph.in_weights(1, 0) == pytest.approx({0: 1 / 3, 1: 1 / 3, 2: 1 / 3})
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
     graph = make_graph(f"file:{path}", 3, 1)
     assert not graph.is_doubly_stochastic
-    assert graph.gives(0, 0) == [1, 2]
+    assert graph.receivers(0, 0) == [1, 2]
 
 
 @pytest.mark.parametrize(

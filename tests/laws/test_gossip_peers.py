@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 from tests.support.gossip_kills import PRELOAD, run_with_kills
 from tests.support.joining import Joiners, Watcher, events_of
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.training import EQUAL
 from torch import Tensor, nn
 
@@ -91,7 +91,7 @@ def test_unsent_update_of_a_killed_peer_is_dropped_by_all(tmp_path: Path) -> Non
             drawn = [sampler.next().indices for sampler in samplers]
             yield np.concatenate([own for rank, own in enumerate(drawn) if step != killed_at or rank != victim])
 
-    expected = train_plainly(Regression("plain"), steps=steps, batch=24, run_seed=3, joined=joined)
+    expected = train_reference(Regression("plain"), steps=steps, batch=24, run_seed=3, joined=joined)
     assert distance(final_parameters(run_dir), expected) <= EQUAL
     assert groups(run_dir) == [[rank for rank in range(4) if rank != victim]]
 
@@ -187,7 +187,7 @@ def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp
 
     joiners = Joiners(thread_pool, lambda: task)
     weft.run(task, Gossip(), workers=2, max_workers=3, steps=300, run_dir=run_dir, observer=Kills(open=joiners))
-    assert joiners.ends()[0].ended
+    assert joiners.results()[0].ended
     assert not events_of(run_dir, "restarted")
     assert (run_dir / "checkpoints").samefile(Path(events_of(run_dir, "saved")[-1].values["path"]).parent)
 
@@ -220,7 +220,7 @@ def test_joining_may_leave_fewer_examples_than_microbatches(tmp_path: Path, thre
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 3, "steps": 4, "batch": 8}
     joiners = Joiners(thread_pool, Regression)
     weft.run(Regression(), Gossip(accumulate=4), run_dir=tmp_path, observer=Watcher(open=joiners), **settings)
-    assert joiners.ends()[0].ended
+    assert joiners.results()[0].ended
 
 
 @pytest.mark.multiprocess
@@ -252,7 +252,7 @@ def test_partitioned_groups_keep_training_and_merge_again(tmp_path: Path) -> Non
         class OnHosts(Local):
             def open(self, preload: Sequence[str]):
                 session = super().open(preload)
-                session.use_namespaces([host.standing for host in three])
+                session.use_namespaces([host.namespace for host in three])
                 return session
 
         def plug(state: str) -> None:
@@ -277,7 +277,7 @@ def test_joined_peers_stay_until_the_end(tmp_path: Path, thread_pool: Any) -> No
     joiners = Joiners(thread_pool, lambda: task, 2)
     settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 4, "steps": 300, "seed": 1}
     result = weft.run(task, Gossip(), run_dir=run_dir, observer=PaceController(task, open=joiners), **settings)
-    assert all(stay.ended for stay in joiners.ends())
+    assert all(stay.ended for stay in joiners.results())
     assert groups(run_dir)[-1] == [0, 1, 2, 3]
     assert result.metrics["accuracy"] > 0.9
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tasks import Stack
 from torch import nn
 from torch.utils.data import Dataset, Subset
@@ -109,7 +109,7 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
 )
 def test_groups_equal_those_of_one_process(tmp_path: Path, pattern: str) -> None:
     task = Grouped(list(PATTERNS).index(pattern))
-    expected = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
+    expected = train_reference(task, steps=4, batch=BATCH, run_seed=3)
     assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), expected) <= EQUAL
 
 
@@ -129,7 +129,7 @@ def test_several_servers_reject_a_saved_parameter_reference(tmp_path: Path) -> N
 
 @pytest.mark.multiprocess
 def test_optimizer_with_named_parameters_resumes_under_another_pattern(tmp_path: Path) -> None:
-    expected = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
+    expected = train_reference(Named(), steps=4, batch=BATCH, run_seed=3)
     pattern, workers = PATTERNS["pipeline"]
     with pytest.raises(weft.MemberFailed):
         train(tmp_path / "run", Named(), pattern, workers, save_every=2, faults=[kill(rank=1, step=3)])
@@ -149,7 +149,7 @@ class Marked(Regression):
 
 @pytest.mark.unit
 def test_parameter_attributes_reach_the_optimizers_of_several_servers(tmp_path: Path) -> None:
-    expected = train_plainly(Marked(), steps=4, batch=BATCH, run_seed=3)
+    expected = train_reference(Marked(), steps=4, batch=BATCH, run_seed=3)
     assert distance(train(tmp_path, Marked(), *PATTERNS["two servers"]), expected) <= EQUAL
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support import chaos
-from tests.support.reference import Odd, Regression, distance, train_plainly
+from tests.support.reference import Odd, Regression, distance, train_reference
 from tests.support.tiers import rest_full, rest_soak
 from torch import nn
 
@@ -45,7 +45,7 @@ TASKS = {0: Regression, 2: Constant, "none": OrderIndependent}  # by staleness
 
 @functools.cache
 def reference(kind: Any, steps: int = STEPS, clip: float | None = None) -> dict[str, torch.Tensor]:
-    return train_plainly(kind(), steps=steps, batch=12, run_seed=3, clip=clip)
+    return train_reference(kind(), steps=steps, batch=12, run_seed=3, clip=clip)
 
 
 def sweep(named: list[tuple[int, int]], ranks: Sequence[int], frames: Sequence[int]) -> list[Any]:
@@ -344,7 +344,7 @@ def test_servers_are_killed_and_restarted_in_turn(servers: int) -> None:
         history = chaos.run(patch, Regression(), pattern, 2, 1, faults, steps=300, save_every=300)
     chaos.check_safety(history, pattern, str(history.log))
     assert [kind for _, kind, _, _ in history.log] == ["kill"] * 10
-    expected = train_plainly(Regression(), steps=300, batch=12, run_seed=3)
+    expected = train_reference(Regression(), steps=300, batch=12, run_seed=3)
     assert [distance(final, expected) <= EQUAL for final in history.final_models] == [True]
 
 

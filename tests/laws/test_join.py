@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from tests.support.joining import Joiners, OtherData, OtherModel, Watcher, events_of
 from tests.support.parameter_server import EQUAL
-from tests.support.reference import Odd, Regression, distance, train_plainly
+from tests.support.reference import Odd, Regression, distance, train_reference
 
 import weft
 from weft import ParameterServer
@@ -48,7 +48,7 @@ def messages_sent(run_dir: Path, member: int) -> int:
 @pytest.mark.multiprocess
 def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, thread_pool: Any) -> None:
     """The run starts with one worker and waits for a second."""
-    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(thread_pool, Odd, 2)
     result = weft.run(
         Odd(),
@@ -61,8 +61,8 @@ def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, t
     )
     assert result.steps == STEPS
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
-    assert {stay.member for stay in joiners.ends()} <= {3, 4}
-    assert all(stay.ended for stay in joiners.ends())
+    assert {stay.member for stay in joiners.results()} <= {3, 4}
+    assert all(stay.ended for stay in joiners.results())
     assert {e.values["member"] for e in events_of(tmp_path / "run", "joined")} == {3, 4}
     assert messages_sent(tmp_path / "run", 3) + messages_sent(tmp_path / "run", 4)
     assert not events_of(tmp_path / "run", "left", "failed")  # they exit when the run ends
@@ -70,7 +70,7 @@ def test_joined_workers_contribute_without_changing_the_result(tmp_path: Path, t
 
 @pytest.mark.multiprocess
 def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, thread_pool: Any) -> None:
-    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(thread_pool, Odd, 2)
 
     killed: list[int] = []
@@ -98,7 +98,7 @@ def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, thr
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     (left,) = events_of(tmp_path / "run", "left")
     assert (left.values["member"], left.values["cause"]) == (killed[0], "killed by SIGKILL (often: out of memory)")
-    found = [stay.exception(60) for stay in joiners.stays]
+    found = [stay.exception(60) for stay in joiners.futures]
     (error,) = [e for e in found if e is not None]
     assert isinstance(error, MemberFailed)
     assert "SIGKILL" in str(error)
@@ -107,7 +107,7 @@ def test_local_batch_of_a_killed_joined_worker_is_reassigned(tmp_path: Path, thr
 @pytest.mark.multiprocess
 def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: Path, thread_pool: Any) -> None:
     """The leading server is killed too, so the joined worker must switch to the next leader."""
-    expected = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(thread_pool, Odd, 1)
     weft.run(
         Odd(),
@@ -121,12 +121,12 @@ def test_joined_worker_finishes_after_all_initial_workers_are_killed(tmp_path: P
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert {e.values["member"] for e in events_of(tmp_path / "run", "left")} == {0, 1}
     assert [gone for e in events_of(tmp_path / "run", "view") if (gone := e.values["gone"])] == [[1]]
-    assert [stay.ended for stay in joiners.ends()] == [True]
+    assert [stay.ended for stay in joiners.results()] == [True]
 
 
 @pytest.mark.multiprocess
 def test_worker_rejoins_a_restarted_run(tmp_path: Path, thread_pool: Any) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(thread_pool, Regression)
     weft.run(
         Regression(),
@@ -143,12 +143,12 @@ def test_worker_rejoins_a_restarted_run(tmp_path: Path, thread_pool: Any) -> Non
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert [e.values["member"] for e in events_of(tmp_path / "run", "joined")] == [2, 3]
     assert [e.values["from_step"] for e in events_of(tmp_path / "run", "restarted")] == [20]
-    assert [stay.ended for stay in joiners.ends()] == [True]
+    assert [stay.ended for stay in joiners.results()] == [True]
 
 
 @pytest.mark.multiprocess
 def test_worker_joins_a_resumed_run(tmp_path: Path, thread_pool: Any) -> None:
-    expected = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
     with pytest.raises(MemberFailed):
         weft.run(
             Regression("adamw"),
@@ -164,7 +164,7 @@ def test_worker_joins_a_resumed_run(tmp_path: Path, thread_pool: Any) -> None:
     weft.resume(tmp_path / "run", task=Regression("adamw"), **again)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
     assert messages_sent(tmp_path / "run", 2)
-    assert [stay.ended for stay in joiners.ends()] == [True]
+    assert [stay.ended for stay in joiners.results()] == [True]
 
 
 SLOW = """
@@ -182,7 +182,7 @@ class Slow(Regression):
 def test_join_command_leaves_on_sigint(tmp_path: Path, thread_pool: Any) -> None:
     """The command loads the task by name in its own process. The run continues without it."""
     (tmp_path / "slow.py").write_text(SLOW)
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     task = str(tmp_path / "slow.py:Slow")
     process: list[subprocess.Popen[str]] = []
 
@@ -207,7 +207,7 @@ def test_join_command_leaves_on_sigint(tmp_path: Path, thread_pool: Any) -> None
     assert process[0].returncode == 0, output
     assert json.loads(output[0].splitlines()[-1]) == {"member": 2, "run": "run", "ended": False}
     assert [e.values["cause"] for e in events_of(tmp_path / "run", "left")] == ["it was asked to leave"]
-    assert [stay.ended for stay in after.ends()] == [True]
+    assert [stay.ended for stay in after.results()] == [True]
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
@@ -222,16 +222,16 @@ def test_join_command_leaves_on_sigint(tmp_path: Path, thread_pool: Any) -> None
 def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
     tmp_path: Path, thread_pool: Any, other: type[weft.Task], kind: type[WeftError], cause: str
 ) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     wrong, right = Joiners(thread_pool, other), Joiners(thread_pool, Regression)
 
     def connect(opened: Event) -> None:
         wrong(opened)
-        wrong.stays[0].add_done_callback(lambda _: right(opened))
+        wrong.futures[0].add_done_callback(lambda _: right(opened))
 
     settings = SETTINGS | {"observer": Watcher(open=connect), "min_workers": 2, "max_workers": 2}
     weft.run(Regression(), ParameterServer(), run_dir=tmp_path / "run", **settings)
-    error = wrong.stays[0].exception(1)
+    error = wrong.futures[0].exception(1)
     assert isinstance(error, kind)
     assert cause in str(error)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.reference import Odd, Ragged, Regression, distance, train_apart, train_plainly
+from tests.support.reference import Odd, Ragged, Regression, distance, train_local_sgd, train_reference
 from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, OneTwoFive, train
 from torch import Tensor, nn
@@ -25,7 +25,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.testing import raise_error
 
 STEPS = 14  # not a multiple of the periods below, so the last period is partial
@@ -43,7 +43,7 @@ def run_local_sgd(
 
 @pytest.mark.full
 def test_post_local_sgd_can_start_at_the_last_step(tmp_path: Path) -> None:
-    expected = train_apart(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
+    expected = train_local_sgd(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
     got = run_local_sgd(tmp_path, Odd(), 3, LocalSGD(every=1, start=STEPS - 1), batch=17)
     assert distance(got, expected) <= EQUAL
 
@@ -64,7 +64,7 @@ def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tu
         "odd": (lambda: Odd(), 17),
         "ragged": (lambda: Ragged(), 10),
     }[name]
-    expected = train_apart(make(), workers=workers, every=4, steps=STEPS, batch=batch, outer=outer, run_seed=3)
+    expected = train_local_sgd(make(), workers=workers, every=4, steps=STEPS, batch=batch, outer=outer, run_seed=3)
     got = run_local_sgd(tmp_path, make(), workers, LocalSGD(every=4, outer=Outer(*outer)), batch=batch)
     assert distance(got, expected) <= EQUAL
 
@@ -74,7 +74,7 @@ def test_equals_the_reference(tmp_path: Path, name: str, workers: int, outer: tu
     ("workers", "island", "make"), rest_full([(4, 2, Ragged), (4, 2, lambda: Regression("adamw")), (3, 3, Odd)])
 )
 def test_each_island_trains_as_one_worker(tmp_path: Path, workers: int, island: int, make: Any) -> None:
-    expected = train_apart(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
+    expected = train_local_sgd(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
     got = run_local_sgd(tmp_path, make(), workers, LocalSGD(every=3, island=island), batch=16)
     assert distance(got, expected) <= EQUAL
 
@@ -82,7 +82,7 @@ def test_each_island_trains_as_one_worker(tmp_path: Path, workers: int, island: 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["shm", "gloo"])
 def test_islands_over_every_transport(tmp_path: Path, link: str) -> None:
-    expected = train_apart(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
+    expected = train_local_sgd(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
     got = run_local_sgd(tmp_path, Odd(), 4, LocalSGD(every=3, island=2), batch=16, cluster="local", link=link)
     assert distance(got, expected) <= EQUAL
 
@@ -98,7 +98,7 @@ def test_unequal_shards_are_weighted_by_their_examples(tmp_path: Path, monkeypat
         while True:
             yield sampler.next().indices
 
-    expected = train_apart(make(), workers=3, every=4, steps=STEPS, batch=batch, shares=shares, run_seed=3)
+    expected = train_local_sgd(make(), workers=3, every=4, steps=STEPS, batch=batch, shares=shares, run_seed=3)
     got = run_local_sgd(tmp_path, make(), 3, LocalSGD(every=4), batch=batch, partition="one-two-five")
     assert distance(got, expected) <= EQUAL
 
@@ -111,7 +111,7 @@ def test_unequal_shards_are_weighted_by_their_examples(tmp_path: Path, monkeypat
 def test_period_longer_than_the_run_averages_once_and_is_noted_in_the_plan(tmp_path: Path, every: Any) -> None:
     """This is one-shot averaging, which is also the default in a short run."""
     steps = STEPS if every != "epoch" else 5
-    expected = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
+    expected = train_local_sgd(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
     got = train(tmp_path, Odd(), 3, pattern=LocalSGD(every=every), steps=steps, batch=17)
     assert distance(got, expected) <= EQUAL
     assert "workers average only at the end" in (tmp_path / "run" / "plan.json").read_text()
@@ -141,7 +141,9 @@ def test_averaging_happens_exactly_once_per_period(tmp_path: Path, every: int, m
 @pytest.mark.smoke
 @pytest.mark.parametrize("asked", rest_full(["eval_every", "save_every"]))
 def test_partial_period_is_averaged_before_evaluating_or_saving(tmp_path: Path, asked: str) -> None:
-    expected = train_apart(Regression(), workers=3, every=5, steps=STEPS, batch=24, meet_at=(3, 6, 9, 12), run_seed=3)
+    expected = train_local_sgd(
+        Regression(), workers=3, every=5, steps=STEPS, batch=24, sync_at=(3, 6, 9, 12), run_seed=3
+    )
     got = run_local_sgd(tmp_path, Regression(), 3, LocalSGD(every=5), batch=24, **{asked: 3})
     assert distance(got, expected) <= EQUAL
 
@@ -158,7 +160,7 @@ def test_automatic_checkpoints_align_with_averaging_rounds(tmp_path: Path) -> No
 @pytest.mark.smoke
 @pytest.mark.parametrize("start", rest_full([5, 1]))
 def test_post_local_sgd_starts_at_the_given_step(tmp_path: Path, start: int) -> None:
-    expected = train_apart(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
+    expected = train_local_sgd(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
     got = run_local_sgd(tmp_path, Regression("adamw"), 3, LocalSGD(every=4, start=start), batch=24)
     assert distance(got, expected) <= EQUAL
 
@@ -170,7 +172,7 @@ class StepDecay(Regression):
 
 @pytest.mark.full
 def test_post_local_sgd_starts_when_the_learning_rate_drops(tmp_path: Path) -> None:
-    expected = train_apart(StepDecay(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
+    expected = train_local_sgd(StepDecay(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
     got = run_local_sgd(tmp_path, StepDecay(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
     assert distance(got, expected) <= EQUAL
 
@@ -184,7 +186,7 @@ class Smooth(Regression):
 @pytest.mark.smoke
 def test_lr_drop_of_a_smooth_schedule_is_at_half_its_peak(tmp_path: Path) -> None:
     """The factor is 1 at steps 2 and 3, and 0.5 at step 8."""
-    expected = train_apart(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
+    expected = train_local_sgd(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
     got = run_local_sgd(tmp_path, Smooth(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
     assert distance(got, expected) <= EQUAL
 
@@ -215,16 +217,16 @@ def test_plan_predicts_the_number_of_averaging_rounds(
     tmp_path: Path, pattern: LocalSGD, settings: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[int] = []
-    meet = PeriodicAveraging.meet
+    sync = PeriodicAveraging.sync
 
     def counted(self: PeriodicAveraging) -> None:
         synced.append(self.link.rank)
-        meet(self)
+        sync(self)
 
-    monkeypatch.setattr(PeriodicAveraging, "meet", counted)
+    monkeypatch.setattr(PeriodicAveraging, "sync", counted)
     plans: list[Any] = []
 
-    class Plans(Silent):
+    class Plans(SilentObserver):
         def on_plan(self, plan: Any) -> None:
             plans.append(plan)
 
@@ -246,7 +248,7 @@ def test_plan_predicts_the_number_of_averaging_rounds(
 @pytest.mark.smoke
 def test_averaging_once_per_epoch(tmp_path: Path) -> None:
     """211 examples in batches of 36: six steps, the last of 31."""
-    expected = train_apart(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
+    expected = train_local_sgd(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
     got = run_local_sgd(tmp_path, Regression(), 2, LocalSGD(every="epoch"), batch=36)
     assert distance(got, expected) <= EQUAL
 
@@ -292,7 +294,7 @@ def test_resize_resumes_from_the_mean_of_the_inner_optimizer_states(tmp_path: Pa
         Regression(),
         {"steps": 8, "batch": 24, "dtype": "float64", "seed": 3, "run_dir": tmp_path / "run"},
     )
-    expected = train_plainly(Regression(), steps=8, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=8, batch=24, run_seed=3)
     with pytest.raises(weft.MemberFailed):
         weft.run(
             task, LocalSGD(every=1), "inprocess", workers=4, save_every=3, faults=[raise_error(1, step=5)], **settings

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from tests.support.layouts import MLP, Strided
-from tests.support.reference import distance, train_plainly
+from tests.support.reference import distance, train_reference
 from tests.support.training import EQUAL, table_row
 from torch import nn
 
@@ -33,7 +33,7 @@ def trained(folder, task, pattern, **settings):
 
 def reference(optimizer="adamw", settings=RUN):
     task = Strided(optimizer, fused=False)
-    return train_plainly(task, steps=settings["steps"], batch=settings["batch"], run_seed=settings["seed"])
+    return train_reference(task, steps=settings["steps"], batch=settings["batch"], run_seed=settings["seed"])
 
 
 EXACT = [

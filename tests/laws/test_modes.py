@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
@@ -79,7 +79,7 @@ class StartsInTrainMode(WithModes):
 def test_custom_train_methods_of_modules_are_called(tmp_path: Path, adapted: bool, pattern: Pattern) -> None:
     run = tmp_path / "run"
     weft.run(WithModes(adapted), pattern, run_dir=run, eval_every=2, **SETTINGS)
-    plain = train_plainly(StartsInTrainMode(adapted), steps=6, batch=24)
+    plain = train_reference(StartsInTrainMode(adapted), steps=6, batch=24)
     kept = {name: value for name, value in final_parameters(run).items() if name in plain}
     assert distance(kept, {name: plain[name] for name in kept}) < 1e-9
 
@@ -140,7 +140,7 @@ class KeepsOptimizers(WithAveragedWeights):
 def test_evaluation_uses_the_optimizers_eval_mode(tmp_path: Path) -> None:
     result = weft.run(WithAveragedWeights(), run_dir=tmp_path / "run", eval_every=2, **SETTINGS)
     task = KeepsOptimizers()
-    plain = train_plainly(task, steps=6, batch=24)
+    plain = train_reference(task, steps=6, batch=24)
     assert distance(final_parameters(tmp_path / "run"), plain) < 1e-9
     torch.manual_seed(0)
     model, optimizer = task.model().double(), task.kept[-1]

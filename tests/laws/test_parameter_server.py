@@ -19,8 +19,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.facts import facts_of
-from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train, train_under
-from tests.support.reference import Augmented, Regression, distance, train_ahead, train_plainly
+from tests.support.parameter_server import EQUAL, STEPS, Constant, LargeTensors, Normed, train, train_under
+from tests.support.reference import Augmented, Regression, distance, train_extrapolated, train_reference
 from tests.support.streaming import write_shards
 from tests.support.streaming_task import Watched
 from tests.support.tiers import rest_full, rest_soak
@@ -38,7 +38,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.facts import OptimizerFacts, ParamFact
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.compression import ShardCompressor
-from weft.patterns.parameter_server.shard import Pushed, ShardCopy, compensate_delay
+from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.report.html import write_report
@@ -73,7 +73,7 @@ class WithLayerwiseSGD(Regression):
 
 @pytest.mark.full
 def test_non_elementwise_optimizer_gets_unsharded_tensors(tmp_path: Path) -> None:
-    expected = train_plainly(WithLayerwiseSGD(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(WithLayerwiseSGD(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, WithLayerwiseSGD(), 2, ParameterServer(servers=3), batch=24), expected) <= EQUAL
     with pytest.raises(ConfigError, match="servers=5.*not allow to be split.*servers=4"):
         train(tmp_path / "5", WithLayerwiseSGD(), 2, ParameterServer(servers=5), batch=24)
@@ -121,7 +121,7 @@ def shrink(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("workers", [2])
 def test_in_place_writes_with_autograd_enabled_equal_plain_pytorch(tmp_path: Path, workers: int) -> None:
-    expected = train_plainly(WritesWithAutograd(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(WritesWithAutograd(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, WritesWithAutograd(), workers, ParameterServer(), batch=24), expected) <= EQUAL
 
 
@@ -136,7 +136,7 @@ class Strided(Digits):
 
 @pytest.mark.full
 def test_channels_last_and_empty_parameters(tmp_path: Path) -> None:
-    expected = train_plainly(Strided(width=4), steps=4, batch=30, run_seed=3)
+    expected = train_reference(Strided(width=4), steps=4, batch=30, run_seed=3)
     found = train(tmp_path, Strided(width=4), 2, ParameterServer(servers=3), batch=30, steps=4)
     assert distance(found, expected) <= EQUAL
     weft.resume(extend_run(tmp_path / "run"), task=Strided(width=4), pattern=AllReduce())
@@ -157,7 +157,7 @@ def extend_run(run_dir: Path) -> Path:
 @pytest.mark.parametrize(("staleness", "servers"), rest_full([(1, 2), (4, 1)]))
 def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path, staleness: int, servers: int) -> None:
     """Updates must also be applied in batch order. Momentum would reveal any other order."""
-    expected = train_plainly(Constant(), steps=20, batch=24, run_seed=3)
+    expected = train_reference(Constant(), steps=20, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers, staleness=staleness, correction="none")
     found = train(tmp_path, Constant(), 3, pattern, batch=24, steps=20, faults=[slow(rank=1, factor=4)])
     assert distance(found, expected) <= EQUAL
@@ -169,7 +169,7 @@ def test_each_gradient_is_applied_once_within_the_staleness_bound(tmp_path: Path
 @pytest.mark.smoke
 @pytest.mark.parametrize("staleness", rest_full([2, "none"]))
 def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> None:
-    expected = train_plainly(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
+    expected = train_reference(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
     pattern = ParameterServer(servers=2, staleness=staleness, start=12, clip_norm=0.5)
     settings: dict[str, Any] = {"batch": 24, "faults": [slow(rank=1, factor=4)]}
     found = train(tmp_path / "a", Regression(), 3, pattern, steps=12, **settings)
@@ -183,7 +183,7 @@ def test_no_gradient_is_stale_before_start(tmp_path: Path, staleness: Any) -> No
 @pytest.mark.full
 @pytest.mark.parametrize("staleness", [2, "none"])
 def test_no_gradient_is_stale_with_high_patience(tmp_path: Path, staleness: Any) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, staleness=staleness, patience=1e6)
     found = train(tmp_path, Regression(), 3, pattern, batch=24, eval_every=5, faults=[slow(rank=1, factor=4)])
     assert distance(found, expected) <= EQUAL
@@ -205,7 +205,7 @@ def test_slow_worker_causes_staleness_but_loses_no_gradient(tmp_path: Path, stal
         def optimizer(self, params: Any) -> torch.optim.Optimizer:
             return torch.optim.SGD(params, lr=0.05)
 
-    expected = train_plainly(Plain(), steps=30, batch=24, run_seed=3)
+    expected = train_reference(Plain(), steps=30, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, staleness=staleness, correction="none")
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 30, "save_every": 7}
     found = train(tmp_path, Plain(), 3, pattern, faults=[delay(rank=1, seconds=0.02)], **settings)
@@ -218,7 +218,7 @@ def test_slow_worker_causes_staleness_but_loses_no_gradient(tmp_path: Path, stal
 
 def test_staleness_corrections_equal_the_papers() -> None:
     """Combine one stale and one fresh gradient."""
-    flat = ShardLayout([Piece("w", 0, 3)], {"w": torch.float64}, [])
+    layout = ShardLayout([Piece("w", 0, 3)], {"w": torch.float64}, [])
     read, now, late, fresh = torch.tensor(
         [[1.0, 2.0, 3.0], [1.5, -9.0, 2.0], [0.1, 0.2, -0.3], [1.0, -1.0, 0.5]], dtype=torch.float64
     )
@@ -228,16 +228,19 @@ def test_staleness_corrections_equal_the_papers() -> None:
         "dc": late + 0.5 * late.abs() * (now - read).clamp(-1 / 0.5, 1 / 0.5) + fresh,
     }
     for correction, gradient in expected.items():
-        holding = object.__new__(ShardCopy)
-        holding.flat, holding.version = flat, 7
-        holding.pattern = ParameterServer(
+        store = object.__new__(ShardStore)
+        store.layout, store.version = layout, 7
+        store.pattern = ParameterServer(
             staleness=4, correction=correction, **({"dc_lambda": 0.5} if correction == "dc" else {})
         )
-        holding.memory, holding.tables = memory_of(flat, now), []
-        holding.versions = {5: memory_of(flat, read), 7: holding.memory}
-        holding.take(flat.memory(), frozenset(), [])
-        holding.join([Pushed(memory_of(flat, late), 5, 1.0, 0), Pushed(memory_of(flat, fresh), 7, 1.0, 1)], 2.0)
-        assert torch.allclose(holding.grads[0], 2 * gradient, rtol=1e-12), correction
+        store.memory, store.tables = memory_of(layout, now), []
+        store.versions = {5: memory_of(layout, read), 7: store.memory}
+        store.set_gradient(layout.memory(), frozenset(), [])
+        store.aggregate(
+            [PushedGradient(memory_of(layout, late), 5, 1.0, 0), PushedGradient(memory_of(layout, fresh), 7, 1.0, 1)],
+            2.0,
+        )
+        assert torch.allclose(store.grads[0], 2 * gradient, rtol=1e-12), correction
 
 
 def test_delay_compensation_scales_with_the_gradient_and_keeps_its_sign() -> None:
@@ -250,9 +253,9 @@ def test_delay_compensation_scales_with_the_gradient_and_keeps_its_sign() -> Non
     assert bool((whole.abs() <= 2 * grad.abs()).all())
 
 
-def memory_of(flat: ShardLayout, values: Tensor) -> Any:
-    memory = flat.memory()
-    flat.views(memory)[0][0].copy_(values)
+def memory_of(layout: ShardLayout, values: Tensor) -> Any:
+    memory = layout.memory()
+    layout.views(memory)[0][0].copy_(values)
     return memory
 
 
@@ -273,19 +276,19 @@ def test_ahead_computes_gradients_at_extrapolated_parameters(
 ) -> None:
     """A single worker has no staleness, so it has an exact reference. Evaluation uses the actual parameters."""
     pattern = ParameterServer(staleness=staleness, **{"ahead": 1.25, **options})
-    expected, loss = train_ahead(Regression(kind), STEPS, pattern.ahead, pattern.start, run_seed=3)
+    expected, loss = train_extrapolated(Regression(kind), STEPS, pattern.ahead, pattern.start, run_seed=3)
     found = train(tmp_path, Regression(kind), 1, pattern, batch=24, eval_every=4)
     assert distance(found, expected) <= EQUAL
     reported = [e.values["loss"] for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "eval"]
     assert reported[-1] == pytest.approx(loss, rel=1e-6)
-    plain = train_plainly(Regression(kind), steps=STEPS, batch=24, run_seed=3)
+    plain = train_reference(Regression(kind), steps=STEPS, batch=24, run_seed=3)
     assert distance(found, plain) > 1e-4, "it read what was there"
 
 
 @pytest.mark.multiprocess
 def test_extrapolation_restarts_at_the_third_version_after_a_resume(tmp_path: Path) -> None:
     """Earlier versions are not saved."""
-    expected, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3, restart=4)
+    expected, _ = train_extrapolated(Regression(), STEPS, 1.0, run_seed=3, restart=4)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": [kill(rank=1, step=6)]}
     with pytest.raises(MemberFailed):
         train(tmp_path, Regression(), 1, ParameterServer(staleness=1, ahead=1.0), restarts=0, **settings)
@@ -391,7 +394,7 @@ def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: i
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
             return sum((p.sum() for p in model.parameters()), torch.zeros((), dtype=batch[0].dtype))
 
-    expected = train_plainly(EqualGradients(), steps=9, batch=24, run_seed=3)
+    expected = train_reference(EqualGradients(), steps=9, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers, backup_workers=2)
     assert distance(train(tmp_path, EqualGradients(), 4, pattern, batch=24, steps=9), expected) <= EQUAL
 
@@ -402,7 +405,7 @@ def test_skipped_gradients_are_excluded_from_the_mean(tmp_path: Path, servers: i
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_training_continues_without_a_killed_worker(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
     assert distance(train(tmp_path, Regression(), 3, pattern, **settings), expected) <= EQUAL
@@ -437,7 +440,7 @@ def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("server", rest_soak([0, 1]))
 def test_run_resumes_from_its_checkpoint_after_a_server_is_killed(tmp_path: Path, server: int) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {
         "cluster": "local",
         "batch": 24,
@@ -471,13 +474,13 @@ def test_compressed_pushes_send_fewer_bytes_and_converge(tmp_path: Path, compres
 
 def test_a_worker_sends_its_residual_with_the_next_push() -> None:
     """Two pushes at half rate deliver all of the first gradient, if the second is zero."""
-    flat = ShardLayout([Piece("w", 0, 10_000)], {"w": torch.float64}, [])
-    compressor = ShardCompressor(flat, {"w": (100, 100)}, parse_codec("topk:0.5:full"), total_steps=0, seed=0)
+    layout = ShardLayout([Piece("w", 0, 10_000)], {"w": torch.float64}, [])
+    compressor = ShardCompressor(layout, {"w": (100, 100)}, parse_codec("topk:0.5:full"), total_steps=0, seed=0)
     gradient, received = torch.randn(10_000, dtype=torch.float64), []
     for batch, values in enumerate([gradient, torch.zeros_like(gradient)]):
-        memory = flat.memory()
-        compressor.unpack(compressor.pack(memory_of(flat, values), batch, 0, feedback=True), memory, batch, 0)
-        received.append(flat.views(memory)[0][0])
+        memory = layout.memory()
+        compressor.unpack(compressor.pack(memory_of(layout, values), batch, 0, feedback=True), memory, batch, 0)
+        received.append(layout.views(memory)[0][0])
     assert received[1].any()
     assert torch.equal(received[0] + received[1], gradient)
 
@@ -520,10 +523,10 @@ def test_codecs_that_workers_cannot_apply_independently_are_rejected(compress: s
 )
 def test_shared_memory_is_bit_equal_to_tcp(tmp_path: Path, workers: int, pattern: ParameterServer) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 6}
-    found = train(tmp_path / "shm", Roomy(lent=True), workers, pattern, **settings)
-    over_tcp = train(tmp_path / "tcp", Roomy(lent=False), workers, pattern, link="tcp", **settings)
+    found = train(tmp_path / "shm", LargeTensors(lent=True), workers, pattern, **settings)
+    over_tcp = train(tmp_path / "tcp", LargeTensors(lent=False), workers, pattern, link="tcp", **settings)
     assert all(torch.equal(found[name], over_tcp[name]) for name in found)
-    expected = train_plainly(Roomy(), steps=6, batch=24, run_seed=3, clip=pattern.clip_norm)
+    expected = train_reference(LargeTensors(), steps=6, batch=24, run_seed=3, clip=pattern.clip_norm)
     assert distance(found, expected) <= EQUAL
 
 
@@ -537,10 +540,10 @@ def test_failed_worker_does_not_corrupt_shared_buffers(
     A buffer that a frozen worker holds is never overwritten.
     """
 
-    class Steady(Roomy, Constant):
+    class Steady(LargeTensors, Constant):
         loss = Constant.loss
 
-    expected = train_plainly(Steady(), steps=12, batch=24, run_seed=3)
+    expected = train_reference(Steady(), steps=12, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 12, "link": "shm", "deadline_s": 2.0}
     pattern = ParameterServer(servers=servers, staleness=staleness, correction="none")
     faults = [fault(rank=1, step=4)]
@@ -549,10 +552,10 @@ def test_failed_worker_does_not_corrupt_shared_buffers(
 
 @pytest.mark.multiprocess
 def test_server_killed_while_workers_read_its_memory_is_restarted(tmp_path: Path) -> None:
-    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(LargeTensors(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "restarts": 1, "save_every": 4}
     faults = [kill(rank=3, step=6)]
-    found = train(tmp_path, Roomy(), 2, ParameterServer(servers=2), faults=faults, **settings)
+    found = train(tmp_path, LargeTensors(), 2, ParameterServer(servers=2), faults=faults, **settings)
     assert distance(found, expected) <= EQUAL
 
 
@@ -562,7 +565,7 @@ class AddressLoggingSGD(torch.optim.SGD):
         return super().step(closure)
 
 
-class LogsAddresses(Roomy):
+class LogsAddresses(LargeTensors):
     """Prints the addresses of the parameters that the server updates."""
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
@@ -581,12 +584,12 @@ def test_parameters_are_updated_in_place_in_shared_memory(tmp_path: Path) -> Non
 
 @pytest.mark.multiprocess
 def test_worker_keeps_shared_parameters_for_a_second_local_batch(tmp_path: Path) -> None:
-    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(LargeTensors(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
-    assert distance(train(tmp_path, Roomy(lent=True), 2, ParameterServer(), **settings), expected) <= EQUAL
+    assert distance(train(tmp_path, LargeTensors(lent=True), 2, ParameterServer(), **settings), expected) <= EQUAL
 
 
-class Writes(Roomy):
+class Writes(LargeTensors):
     """Its loss writes to a parameter, from its call number ``first`` in a process on, and may restore it."""
 
     def __init__(self, first: int, restores: bool) -> None:
@@ -607,7 +610,7 @@ class Writes(Roomy):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["shm"])
 def test_task_that_writes_and_restores_parameters_gets_a_private_copy(tmp_path: Path, link: str) -> None:
-    expected = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(LargeTensors(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, Writes(1, restores=True), 2, ParameterServer(), cluster="local", batch=24, link=link)
     assert distance(found, expected) <= EQUAL
 
@@ -660,7 +663,7 @@ def test_training_continues_without_a_worker_that_sends_invalid_pushes(
         return send(self, server, message, payload)
 
     monkeypatch.setattr(worker.ServerConnection, "send", send_invalid)
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Regression(), 3, ParameterServer(servers=2), batch=24), expected) <= EQUAL
     events = read_events(RunFolder(tmp_path / "run").events)
     assert any(e.kind == "warning" and "rejected" in e.values["text"] for e in events)
@@ -812,7 +815,7 @@ class CallbackSGD(torch.optim.SGD):
 
 @pytest.mark.multiprocess
 def test_throttle_paces_all_sockets_of_a_worker_and_of_a_server(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     (tmp_path / "notes").mkdir()
     faults = [weft_testing.throttle(rank, 1_000_000 + rank) for rank in (1, 3)]
     settings: dict[str, Any] = {"cluster": "local", "link": "tcp", "batch": 24, "faults": faults}

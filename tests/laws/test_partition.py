@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.parameter_server import EQUAL
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 
 import weft
 from weft.config import RunFolder
@@ -145,7 +145,7 @@ def start_run(tmp_path: Path, options: dict[str, Any], **settings: Any) -> Itera
 
 @pytest.fixture(scope="module")
 def expected() -> dict[str, torch.Tensor]:
-    return train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    return train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
 
 
 REPLICAS = {"servers": 3, "replicas": 2, "detect_s": 1.0}

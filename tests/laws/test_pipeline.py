@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.pipeline import STEPS, MaskedBlocks, MaskedNet, train
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -60,7 +60,7 @@ def test_transport_between_stages_is_planned_and_does_not_change_the_result(
     tmp_path: Path, link: str, between_stages: str
 ) -> None:
     """Stages wait for messages while they compute, so they use shared memory only on request."""
-    expected = train_plainly(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", MaskedBlocks(), Pipeline(schedule="zbv"), 2, link=link), expected) <= EQUAL
     links = json.loads((tmp_path / "run" / "plan.json").read_text())["links"]
     assert {one["carrier"] for one in links if one["group"] == "pipeline"} == {between_stages}
@@ -87,7 +87,7 @@ def test_schedule_chosen_for_a_slow_link_is_kept_on_resume(tmp_path: Path, monke
     assert weft.resume(tmp_path / "run", task=MaskedBlocks("adamw")).steps == 6
     assert RunFolder(tmp_path / "run").config().measured == before
     assert [e.kind for e in read_events(tmp_path / "run" / "events.jsonl")].count("measured") == 1
-    expected = train_plainly(MaskedBlocks("adamw"), steps=6, batch=200, run_seed=3)
+    expected = train_reference(MaskedBlocks("adamw"), steps=6, batch=200, run_seed=3)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
@@ -197,7 +197,7 @@ class Grouped(MaskedBlocks):
 @pytest.mark.parametrize("by", ["place", "shape"])
 def test_parameter_groups_are_those_of_the_full_model(tmp_path: Path, by: str) -> None:
     """This also holds in checkpoints, because another pattern trains the second half."""
-    expected = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Grouped(by), steps=STEPS, batch=24, run_seed=3)
     job: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "cluster": "local"}
     for k, (first, then, workers) in enumerate(
         [(Pipeline(schedule="zbv"), weft.AllReduce(), 1), (weft.AllReduce(), Pipeline(schedule="1f1b"), 2)]

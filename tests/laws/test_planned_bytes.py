@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any
 
 import pytest
-from tests.support.split import Broad, ShortSequences
+from tests.support.split import Compressible, ShortSequences
 from tests.support.training import table_row
 
 import weft
@@ -43,9 +43,9 @@ CASES = [
     row("ring", "full", MLP, Gossip(graph="ring"), 4, 0.03, steps=40, save_every=0),
     row("scaffold", "full", MLP, Federated(clients=4, local_steps=1, control=True, stack="off"), 2, 0.02),
     row("two-servers", "smoke", MLP, ParameterServer(servers=2), 2, 0.02),
-    row("replicas-int8", "full", Broad(), Sharded(replicas=2, compress="int8"), 4, 0.03, "data", **MESH),
-    row("data-pipeline-topk", "full", Broad(), Mesh(data=2, pipeline=2, schedule="1f1b", compress="topk:0.05"), 4, 0.03, "data", **MESH),
-    row("data-tensor", "full", Broad(), Mesh(data=2, tensor=2), 4, 0.03, "data", **MESH),
+    row("replicas-int8", "full", Compressible(), Sharded(replicas=2, compress="int8"), 4, 0.03, "data", **MESH),
+    row("data-pipeline-topk", "full", Compressible(), Mesh(data=2, pipeline=2, schedule="1f1b", compress="topk:0.05"), 4, 0.03, "data", **MESH),
+    row("data-tensor", "full", Compressible(), Mesh(data=2, tensor=2), 4, 0.03, "data", **MESH),
     row("sequence", "full", ShortSequences(), Mesh(data=2, tensor=2, sequence=True), 4, 0.05, "tensor", dtype="float64", **MESH),
 ]
 # fmt: on

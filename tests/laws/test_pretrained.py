@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.pretrained import FAMILIES, save_model, save_texts
-from tests.support.reference import distance, train_apart, train_plainly
+from tests.support.reference import distance, train_local_sgd, train_reference
 from typer.testing import CliRunner
 
 import weft
@@ -96,14 +96,14 @@ def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
 )
 def test_only_trainable_parameters_are_updated_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:
     result, task = run(model, train, pattern, tmp_path), task_of(model, train)
-    got, first = final_parameters(tmp_path), train_plainly(task, steps=0, batch=8)
+    got, first = final_parameters(tmp_path), train_reference(task, steps=0, batch=8)
     trained = {n for n, p in task.model().named_parameters() if p.requires_grad}
     assert {n for n in first if not torch.equal(got[n], first[n])} == trained
     assert train == "all" or all(re.search("lora_|classifier|score", n) for n in trained)
     if pattern == "localsgd":
-        assert distance(got, train_apart(task, workers=2, every=1, **LENGTH)) < 1e-9
+        assert distance(got, train_local_sgd(task, workers=2, every=1, **LENGTH)) < 1e-9
     elif pattern in ("allreduce", "sharded", "tensor", "pipeline", "mesh", "ps"):
-        assert distance(got, train_plainly(task, **LENGTH)) < 1e-9
+        assert distance(got, train_reference(task, **LENGTH)) < 1e-9
     if model == "bert" and train != "all":
         frozen_bytes = sum(t.nbytes for n, t in first.items() if n not in trained)
         at_start = 2 * frozen_bytes if pattern == "ps" else 0  # the server sends the model to each worker

@@ -21,7 +21,7 @@ from weft.errors import ConfigError, MemberFailed, RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns import registry
-from weft.report.progress import SEVERAL_PRIVATE_RUNS, Progress
+from weft.report.progress import SEVERAL_PRIVATE_RUNS, ProgressObserver
 from weft.resilience import checkpoint
 from weft.settings.options import parse_assignments
 from weft.tasks.hospitals import Hospitals, read_records
@@ -143,7 +143,7 @@ def test_outputs_outside_the_privacy_accounting_are_withheld_or_labeled(tmp_path
     assert json.loads((tmp_path / "origin.json").read_text())["samples"] == []
     weft_command("report", str(tmp_path), check=True)
     assert f"spent epsilon {result['epsilon']:.3f} of 3" in (tmp_path / "report.html").read_text()
-    progress = Progress()  # what `weft tune` and `weft compare` see
+    progress = ProgressObserver()  # what `weft tune` and `weft compare` see
     for event in events:
         progress.on_event(event)
     assert SEVERAL_PRIVATE_RUNS in progress.warnings

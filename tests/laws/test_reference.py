@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 import torch
 from tests.support.parameter_server import WithAdafactor
-from tests.support.pipeline import Idioms, MaskedBlocks
-from tests.support.reference import NarrowLM, Odd, Ragged, Regression, distance, largest, train_plainly
+from tests.support.pipeline import MaskedBlocks, TensorFactories
+from tests.support.reference import NarrowLM, Odd, Ragged, Regression, distance, largest, train_reference
 from tests.support.sequences import TIME, Sequences
-from tests.support.split import SGDLM, Broad, Counted, HalfFrozen, Reads, ShortSequences, Stepped
+from tests.support.split import SGDLM, Compressible, Counted, HalfFrozen, ScalarOfShard, ShortSequences, WithAdamW
 from tests.support.tasks import Deep, Masked
 from tests.support.training import EQUAL, OneTwoFive, table_row
 
@@ -128,12 +128,12 @@ CASES = [
     row("convolutions-tcp", "full", digits, Sharded(reshard=False), 3, link="tcp"),
     row("language-model-gloo", "full", sgd_lm, Sharded(), 2, link="gloo", **GRADIENTS),
     row("replicas-clip-empty-rank", "full", Deep, Sharded(replicas=2, clip_norm=CLIP), 4, **EMPTY_RANK),
-    row("only-replicas-full-rate", "full", partial(Broad, "adamw"), Sharded(replicas=2, compress="blocks:1"), 2),
+    row("only-replicas-full-rate", "full", partial(Compressible, "adamw"), Sharded(replicas=2, compress="blocks:1"), 2),
     row("zero-weight", "full", Masked, Sharded(), 2, **ZERO_WEIGHT),
 
     row("own-count", "smoke", Counted, Tensor(), 2),
-    row("item-of-a-shard", "full", Reads, Tensor(), 2),
-    row("fused-clip", "full", partial(Stepped, fused=True), Tensor(clip_norm=CLIP), 2),
+    row("item-of-a-shard", "full", ScalarOfShard, Tensor(), 2),
+    row("fused-clip", "full", partial(WithAdamW, fused=True), Tensor(clip_norm=CLIP), 2),
     row("sequence-empty-rank", "full", partial(ShortSequences, "adamw"), Tensor(sequence=True), 4),
 
     row("1f1b", "smoke", MaskedBlocks, Pipeline(schedule="1f1b", microbatches=5), 2),
@@ -142,7 +142,7 @@ CASES = [
         for name in schedules.names()
         if name != "1f1b"
     ),
-    row("tensor-factories-one-microbatch", "full", Idioms, Pipeline(schedule="zbv", microbatches=1), 2),
+    row("tensor-factories-one-microbatch", "full", TensorFactories, Pipeline(schedule="zbv", microbatches=1), 2),
     row("tied-embeddings", "full", adamw_lm, Pipeline(), 3, batch=6, steps=3),
     row("convolutions", "full", digits, Pipeline(), 2),
     row("frozen-stage", "full", partial(HalfFrozen, "adamw"), Pipeline(schedule="1f1b"), 2),
@@ -153,8 +153,8 @@ CASES = [
 
     row("sharded-tensor-clip", "smoke", Counted, Mesh(sharded=2, tensor=2, clip_norm=CLIP), 4),
     row("sharded-tensor-sequence-float32", "full", sgd_lm, Mesh(sharded=2, tensor=2, sequence=True), 4, batch=8, **FLOAT32),
-    row("data-tensor-foreach-accumulate", "full", partial(Stepped, foreach=True), Mesh(data=2, tensor=2, accumulate=3, clip_norm=CLIP), 4),
-    row("data-tensor-full-rate", "full", partial(Broad, "adamw"), Mesh(data=2, tensor=2, compress="topk:1:full"), 4),
+    row("data-tensor-foreach-accumulate", "full", partial(WithAdamW, foreach=True), Mesh(data=2, tensor=2, accumulate=3, clip_norm=CLIP), 4),
+    row("data-tensor-full-rate", "full", partial(Compressible, "adamw"), Mesh(data=2, tensor=2, compress="topk:1:full"), 4),
     row("data-pipeline-clip-small-batch", "full", MaskedBlocks, Mesh(data=2, pipeline=2, microbatches=4, clip_norm=CLIP), 4, **EMPTY_RANK),
     row("data-pipeline-chunks", "full", Sequences, Mesh(data=2, pipeline=2, chunks=TIME, microbatches=1), 4),
     row("tensor-pipeline-sequence", "full", sgd_lm, Mesh(tensor=2, pipeline=2, sequence=True), 4, **GRADIENTS),
@@ -182,7 +182,7 @@ def test_equals_one_process(
     tolerance: float,
 ) -> None:
     batch, seed, dtype = settings["batch"], settings["seed"], getattr(torch, settings["dtype"])
-    reference = partial(train_plainly, steps=settings["steps"], batch=batch, run_seed=seed, dtype=dtype)
+    reference = partial(train_reference, steps=settings["steps"], batch=batch, run_seed=seed, dtype=dtype)
     if settings.get("partition") == OneTwoFive.name:
         monkeypatch.setitem(partition.ALL, OneTwoFive.name, OneTwoFive)
         reference = partial(reference, joined=partial(uneven_batches, make(), batch, seed))

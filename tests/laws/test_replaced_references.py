@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from tests.support.reference import distance, train_on_all
+from tests.support.reference import distance, train_full_batch
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
@@ -110,7 +110,7 @@ class Task(weft.Task):
 
 
 def one_process(variant: Variant) -> dict[str, Tensor]:
-    return train_on_all(Task(variant), STEPS)
+    return train_full_batch(Task(variant), STEPS)
 
 
 def train(path: Path, variant: Variant, pattern: Pattern, **more: Any) -> dict[str, Tensor]:

@@ -16,7 +16,7 @@ import pytest
 import torch
 from tests.support.joining import events_of
 from tests.support.parameter_server import EQUAL, STEPS, Normed, train, train_under
-from tests.support.reference import Odd, Regression, distance, train_ahead, train_plainly
+from tests.support.reference import Odd, Regression, distance, train_extrapolated, train_reference
 from tests.support.tiers import rest_full
 from torch import nn
 
@@ -35,7 +35,7 @@ from weft.testing import drop, freeze, kill
 )
 def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int, servers: int, replicas: int) -> None:
     """Includes sparse, conditionally unused and tied weights."""
-    expected = train_plainly(make(), steps=STEPS, batch=17, run_seed=3)
+    expected = train_reference(make(), steps=STEPS, batch=17, run_seed=3)
     pattern = ParameterServer(servers=servers, replicas=replicas)
     assert distance(train(tmp_path, make(), workers, pattern, batch=17), expected) <= EQUAL
 
@@ -44,7 +44,7 @@ def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int,
 @pytest.mark.multiprocess
 def test_killed_leader_fails_over(tmp_path: Path) -> None:
     """No update is lost, and the run does not restart."""
-    expected = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
+    expected = train_reference(Odd(), steps=STEPS, batch=17, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 17, "save_every": 4, "faults": [kill(rank=2, step=6)]}
     assert distance(train(tmp_path, Odd(), 2, ParameterServer(servers=3, replicas=2), **settings), expected) <= EQUAL
     view, *others = events_of(tmp_path / "run", "view")
@@ -76,7 +76,7 @@ class Slow(Regression):
 @pytest.mark.multiprocess
 def test_frozen_server_fails_over_and_is_readmitted(tmp_path: Path) -> None:
     """Once it holds replicas again, the run survives the loss of the other server."""
-    expected = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=120, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2, detect_s=2.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=2, step=6)]}
     seen: list[str] = []
@@ -108,7 +108,7 @@ def test_frozen_server_fails_over_and_is_readmitted(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_run_resumes_from_its_checkpoint_after_losing_all_replicas(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     faults = [kill(rank=2, step=6), kill(rank=3, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
     with pytest.raises(MemberFailed, match="Server [23] failed.*SIGKILL"):
@@ -131,7 +131,7 @@ def test_losing_all_workers_fails_and_names_one(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Path) -> None:
     """All steps complete, and the result is closer to the reference than if half of them had been lost."""
-    start, expected = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
+    start, expected = (train_reference(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
     pattern = ParameterServer(servers=3, replicas=2, staleness="none", correction="rate", ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 60, "seed": 3, "run_dir": tmp_path / "run"}
     result = weft.run(
@@ -143,7 +143,7 @@ def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Pa
 
 @pytest.mark.multiprocess
 def test_extrapolation_survives_a_failover(tmp_path: Path) -> None:
-    expected, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3)
+    expected, _ = train_extrapolated(Regression(), STEPS, 1.0, run_seed=3)
     pattern = ParameterServer(servers=3, replicas=2, staleness=1, ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=6)]}
     assert distance(train(tmp_path, Regression(), 1, pattern, **settings), expected) <= EQUAL
@@ -151,7 +151,7 @@ def test_extrapolation_survives_a_failover(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_run_that_lost_a_server_resumes_with_another_layout(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4}
     faults = [kill(rank=2, step=3), kill(rank=0, step=9), kill(rank=1, step=9)]
     with pytest.raises(MemberFailed, match="Worker [01] failed.*SIGKILL"):

@@ -14,8 +14,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, load_model
 from tests.support.parameter_server import WithAdafactor
-from tests.support.reference import Augmented, Regression, distance, seed, train_apart, train_plainly
-from tests.support.split import Broad, Dropped
+from tests.support.reference import Augmented, Regression, distance, seed, train_local_sgd, train_reference
+from tests.support.split import Compressible, WithDropout
 from tests.support.state_equality import assert_same
 from tests.support.tasks import Deep
 from tests.support.tiers import rest_full
@@ -131,7 +131,7 @@ def notes_of(run_dir: Path) -> str:
 # -- the same layout
 
 DILOCO = Outer.presets["diloco"]
-NOISY, DROPOUT, LARGE = Augmented("adamw"), Dropped("adamw"), Broad("adamw")
+NOISY, DROPOUT, LARGE = Augmented("adamw"), WithDropout("adamw"), Compressible("adamw")
 #: Five steps follow the checkpoint, and an epoch ends among them.
 EXACT: dict[str, Any] = {"dtype": "float32", "batch": 24, "steps": 11, "seed": 3, "save_every": 6}
 
@@ -159,7 +159,7 @@ SAME_LAYOUT = [
     row("allreduce", "smoke", NOISY, AllReduce(), 2),
     row("allreduce-topk", "smoke", NOISY, AllReduce(compress="topk:0.1"), 2),
     row("allreduce-powersgd", "full", NOISY, AllReduce(compress="powersgd:1"), 2),
-    row("allreduce-topk-restart", "full", Broad(), AllReduce(compress="topk:0.01"), 2, "restart"),
+    row("allreduce-topk-restart", "full", Compressible(), AllReduce(compress="topk:0.01"), 2, "restart"),
     row("localsgd-diloco-sign", "smoke", NOISY, LocalSGD(every=4, outer=DILOCO, compress="sign"), 2),
     row("localsgd-post-local", "full", NOISY, LocalSGD(every=3, start=7), 2),
     row("localsgd-islands-restart", "full", NOISY, LocalSGD(every=3, island=2, outer=DILOCO), 4, "restart"),
@@ -244,7 +244,7 @@ def test_resume_with_another_layout_equals_one_process(
     pattern, workers = ALL[after]
     result = weft.resume(run_dir, task=task, pattern=pattern, workers=workers)
     assert (result.steps, result.world) == (STEPS, workers)
-    assert distance(final_parameters(run_dir), train_plainly(task, steps=STEPS, batch=24, run_seed=3)) <= EQUAL
+    assert distance(final_parameters(run_dir), train_reference(task, steps=STEPS, batch=24, run_seed=3)) <= EQUAL
     assert RunFolder(run_dir).config().pattern == pattern.name
 
 
@@ -310,7 +310,7 @@ def reference_for(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     """Return the reference parameters. For SGD, it does not matter where the momentum is applied."""
     if optimizer == "adamw":
         return train_with_momentum_before(taken)
-    return train_plainly(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
+    return train_reference(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
 
 
 @pytest.mark.smoke
@@ -362,7 +362,7 @@ def test_resuming_allreduce_as_local_sgd_equals_post_local_sgd(tmp_path: Path, w
     stop(tmp_path / "run", AllReduce(), 3, Regression("adamw"), **INPROCESS)
     pattern = LocalSGD(every=2, outer=Outer.presets["diloco"])
     weft.resume(tmp_path / "run", task=Regression("adamw"), pattern=pattern, workers=workers)
-    expected = train_apart(
+    expected = train_local_sgd(
         Regression("adamw"),
         workers=workers,
         every=2,
@@ -391,7 +391,7 @@ def test_outer_momentum_survives_a_change_of_codec_or_islands(
 ) -> None:
     """With equal local batches, an island of n workers equals one worker with n times the batch size."""
     task = Regression("plain")  # has no per-island optimizer state
-    expected = train_apart(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
+    expected = train_local_sgd(task, workers=2, every=2, steps=STEPS, batch=24, outer=(1.0, 0.6, False), run_seed=3)
     stop(tmp_path / "run", *before, task, **INPROCESS)
     weft.resume(tmp_path / "run", task=task, **after)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL

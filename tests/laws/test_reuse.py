@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -113,7 +113,7 @@ class Boxed(Reused):
 def test_reused_checkpointed_blocks_equal_one_process(tmp_path: Path, task: type[weft.Task], pattern: Pattern) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "seed": 3, "cluster": "local"}
     run = weft.run(task(), pattern=pattern, workers=2, run_dir=tmp_path / "run", **settings)
-    expected = train_plainly(task(), steps=3, batch=24, run_seed=3)
+    expected = train_reference(task(), steps=3, batch=24, run_seed=3)
     assert distance(final_parameters(run.run_dir), expected) <= EQUAL
 
 

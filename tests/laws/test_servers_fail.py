@@ -19,8 +19,8 @@ import pytest
 import torch
 from tests.support.disks import small
 from tests.support.joining import events_of
-from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.parameter_server import EQUAL, STEPS, Constant, LargeTensors, Normed, train
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
@@ -39,7 +39,7 @@ WAIT_S = 30.0
 
 @pytest.fixture(scope="module")
 def expected() -> dict[str, Tensor]:
-    return train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    return train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
 
 
 def claim_marker(mark: Path) -> bool:
@@ -171,7 +171,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield place
 
 
-class WaitsForFullDisk(Roomy):
+class WaitsForFullDisk(LargeTensors):
     """After the first checkpoint, waits until the observer has filled the disk."""
 
     def __init__(self, ballast: Path) -> None:
@@ -193,7 +193,7 @@ class WaitsForFullDisk(Roomy):
 def test_a_disk_that_stays_full_fails_the_last_checkpoint_and_loses_none(disk: Path, monkeypatch) -> None:
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0)
     task = WaitsForFullDisk(disk / "ballast")
-    expected = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(task, steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2)
     with pytest.raises(weft.errors.CheckpointError) as caught:
         train(disk, task, 2, pattern, observer=FillAfter(disk, 4), **LOCAL)
@@ -350,7 +350,7 @@ def test_training_continues_without_a_worker_frozen_while_idle(tmp_path: Path) -
     class Steady(FreezesIdleWorker, Constant):
         pass
 
-    expected = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Constant(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"deadline_s": 2.0}
     assert distance(train(tmp_path, Steady(tmp_path), 2, ParameterServer(), **settings), expected) <= EQUAL
     assert (tmp_path / "struck").exists()
@@ -432,7 +432,7 @@ class PartialPush(Constant):
 def test_kill_between_pushes_leaves_no_partial_update(tmp_path: Path, link: str, options: dict[str, Any]) -> None:
     """Gradients depend only on the examples, so a lost or repeated push to either server changes the result."""
     task = PartialPush(tmp_path / "mark", within=False)
-    expected = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Constant(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, task, 3, ParameterServer(servers=2, **options), link=link, **LOCAL)
     assert (tmp_path / "mark").exists()
     assert distance(found, expected) <= EQUAL
@@ -443,7 +443,7 @@ def test_kill_during_a_push_leaves_no_partial_update(tmp_path: Path) -> None:
     """Each push has 16 MB, of which only a part arrives."""
     task = PartialPush(tmp_path / "mark", within=True, width=500_000)
     (spared := tmp_path / "spared").touch()  # an existing marker disables the kill in this process
-    expected = train_plainly(PartialPush(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
+    expected = train_reference(PartialPush(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
     pattern, settings = (
         ParameterServer(servers=2, staleness=0, correction="none"),
         LOCAL | {"steps": 4, "save_every": 0},

@@ -17,12 +17,12 @@ import pytest
 import torch
 from tests.support.joining import Joiners, events_of
 from tests.support.parameter_server import EQUAL, STEPS, train
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from torch import Tensor, nn
 
 from weft import ParameterServer
 from weft.events import Event
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import RestartBudget
 from weft.testing import kill
 
@@ -34,7 +34,7 @@ LOCAL: dict[str, Any] = {"cluster": "local", "batch": 24}
 
 @pytest.fixture(scope="module")
 def long_expected() -> dict[str, Tensor]:
-    return train_plainly(Regression(), steps=LONG, batch=24, run_seed=3)
+    return train_reference(Regression(), steps=LONG, batch=24, run_seed=3)
 
 
 class Slow(Regression):
@@ -50,7 +50,7 @@ class Slow(Regression):
         return super().loss(model, batch)
 
 
-class Watcher(Silent):
+class Watcher(SilentObserver):
     """Passes each event to a callback."""
 
     def __init__(self, callback: Callable[[Event], None]) -> None:
@@ -128,7 +128,7 @@ def test_joined_worker_reconnects_to_restarted_servers(tmp_path: Path, long_expe
         pattern = ParameterServer(servers=2, replicas=2)
         settings = LOCAL | {"steps": LONG, "observer": Watcher(callback), "min_workers": 2, "max_workers": 2}
         assert distance(train(tmp_path, Slow(tmp_path / "done"), 1, pattern, **settings), long_expected) <= EQUAL
-        assert [stay.ended for stay in joiners.ends()] == [True]
+        assert [stay.ended for stay in joiners.results()] == [True]
     assert [e.values["member"] for e in events_of(tmp_path / "run", "left")] == [1, 2]
     assert [e.member for e in events_of(tmp_path / "run", "back")] == [1, 2]
 
@@ -163,7 +163,7 @@ def test_crash_looping_server_is_no_longer_restarted(tmp_path: Path, long_expect
 
 @pytest.mark.smoke
 def test_without_replicas_the_run_restarts_from_its_checkpoint(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"save_every": 4, "faults": [kill(rank=2, step=7)]}
     found = train(tmp_path, Slow(tmp_path / "never"), 2, ParameterServer(), **settings)
     assert distance(found, expected) <= EQUAL
@@ -174,7 +174,7 @@ def test_without_replicas_the_run_restarts_from_its_checkpoint(tmp_path: Path) -
 
 
 def test_run_restarts_after_losing_all_replicas(tmp_path: Path) -> None:
-    expected = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"save_every": 4, "faults": [kill(rank=2, step=6), kill(rank=3, step=6)]}
     assert (
         distance(train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), **settings), expected)

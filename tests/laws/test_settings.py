@@ -36,7 +36,7 @@ from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.settings.options import parse_assignments
 from weft.testing import delay, raise_error, slow
 
@@ -618,7 +618,7 @@ def test_an_attack_does_not_silently_turn_an_option_off(tmp_path: Path, option: 
     assert f"{option}=on is not supported with attack=sign_flip" in str(run.error)
 
 
-class JoinsOnce(Silent):
+class JoinsOnce(SilentObserver):
     """Joins the run at ``address`` as soon as it opens, and ends the run if joining fails."""
 
     def __init__(self, pool: ThreadPoolExecutor, address: str, key: str) -> None:

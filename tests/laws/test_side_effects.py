@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from torch import Tensor, nn
 
 import weft
@@ -24,7 +24,7 @@ EQUAL = 1e-9
 def distance_to_reference(task: weft.Task, pattern: str, path: Path, **options: Any) -> float:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 4, "batch": 24, "workers": 2, "run_dir": path}
     weft.run(task, pattern, "local" if pattern == "pipeline" else "inprocess", pattern_options=options, **settings)
-    return distance(final_parameters(path), train_plainly(task, steps=4, batch=24))
+    return distance(final_parameters(path), train_reference(task, steps=4, batch=24))
 
 
 def layers(*between: nn.Module) -> nn.Sequential:

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from tests.support.probed_runs import Probed, Run, probed_run
-from tests.support.reference import Regression, distance, train_plainly
-from tests.support.split import STEPS, Dropped, train
+from tests.support.reference import Regression, distance, train_reference
+from tests.support.split import STEPS, WithDropout, train
 from torch import nn
 
 import weft
@@ -56,7 +56,7 @@ def train_and_compare(folder: Path, make: Callable[[], Probed], pattern: Pattern
     settings = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "eval_every": 2, "save_every": 2}
     run = probed_run(folder / "run", make(), pattern=pattern, workers=workers, **settings)
     assert run.error is None
-    assert distance(run.parameters, train_plainly(make(), steps=STEPS, batch=24, run_seed=3)) <= 1e-9
+    assert distance(run.parameters, train_reference(make(), steps=STEPS, batch=24, run_seed=3)) <= 1e-9
     return run
 
 
@@ -99,14 +99,14 @@ def test_a_resume_keeps_the_microbatches(
     """Dropout masks are keyed by micro-batch, so another number would change the result."""
     monkeypatch.setattr(GRAIN, grain)
     pattern, run = weft.Pipeline(schedule="1f1b"), tmp_path / "run"
-    expected = train(tmp_path / "truth", Dropped(), pattern, 2)
+    expected = train(tmp_path / "truth", WithDropout(), pattern, 2)
     with pytest.raises(MemberFailed):
-        train(run, Dropped(), pattern, 2, save_every=2, faults=[kill(rank=1, step=4)])
+        train(run, WithDropout(), pattern, 2, save_every=2, faults=[kill(rank=1, step=4)])
     config = json.loads((run / "config.json").read_text())
     del config["grain_bytes"]
     (run / "config.json").write_text(json.dumps(config | stored))
     monkeypatch.setattr(GRAIN, GRAIN_BYTES)
-    weft.resume(run, task=Dropped())
+    weft.resume(run, task=WithDropout())
     assert distance(final_parameters(run), expected) == 0
 
 
@@ -117,5 +117,5 @@ class FedBack(Regression):
 
 
 def test_a_layer_may_compute_the_input_of_a_small_model(tmp_path: Path) -> None:
-    expected = train_plainly(FedBack(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(FedBack(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, FedBack(), weft.Sharded(), 2), expected) <= 1e-9

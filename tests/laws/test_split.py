@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import Regression, distance, largest, train_plainly
-from tests.support.split import STEPS, Dropped, ShortSequences, Wide, train
+from tests.support.reference import Regression, distance, largest, train_reference
+from tests.support.split import STEPS, ShortSequences, Wide, WithDropout, train
 from torch import nn
 
 import weft
@@ -62,7 +62,7 @@ def test_layerwise_optimizer_sees_full_parameters_before_and_after_resume(tmp_pa
     with pytest.raises(MemberFailed):
         train(tmp_path / "run", ByNorm(), pattern, workers, save_every=2, faults=[kill(rank=1, step=4)])
     weft.resume(tmp_path / "run", task=ByNorm())
-    expected = train_plainly(ByNorm(), steps=STEPS, batch=24, run_seed=3)
+    expected = train_reference(ByNorm(), steps=STEPS, batch=24, run_seed=3)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
@@ -78,9 +78,9 @@ def test_bf16_is_within_tolerance(tmp_path: Path) -> None:
 @pytest.mark.multiprocess
 def test_dropout_equals_data_parallelism(tmp_path: Path) -> None:
     """Data-parallel ranks sample different masks. Tensor-parallel ranks sample one mask and each use their slice."""
-    expected = train(tmp_path / "plain", Dropped(), weft.AllReduce(), 2)
-    assert distance(train(tmp_path / "run", Dropped(), Mesh(data=2, tensor=2), 4), expected) <= EQUAL
-    assert distance(train_plainly(Wide(), steps=STEPS, batch=24, run_seed=3), expected) > 1e-3
+    expected = train(tmp_path / "plain", WithDropout(), weft.AllReduce(), 2)
+    assert distance(train(tmp_path / "run", WithDropout(), Mesh(data=2, tensor=2), 4), expected) <= EQUAL
+    assert distance(train_reference(Wide(), steps=STEPS, batch=24, run_seed=3), expected) > 1e-3
 
 
 @pytest.mark.multiprocess
@@ -90,7 +90,7 @@ def test_sequence_parallelism_changes_neither_dropout_nor_validation(tmp_path: P
     on, off = (weft.run(task, Tensor(sequence=s), run_dir=tmp_path / str(s), **settings) for s in (True, False))
     assert distance(final_parameters(on.run_dir), final_parameters(off.run_dir)) <= EQUAL
     assert on.metrics == pytest.approx(off.metrics, rel=EQUAL)
-    plain = train_plainly(ShortSequences(), steps=STEPS, batch=24, run_seed=3)
+    plain = train_reference(ShortSequences(), steps=STEPS, batch=24, run_seed=3)
     assert distance(final_parameters(on.run_dir), plain) > 1e-3, "nothing was dropped"
 
 

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 import torch
 from tests.support.facts import facts_of
-from tests.support.reference import distance, train_plainly
-from tests.support.split import Broad, BroadNet, train
+from tests.support.reference import distance, train_reference
+from tests.support.split import Compressible, CompressibleNet, train
 from torch import nn
 
 import weft
@@ -52,10 +52,12 @@ def test_compressed_pipeline_equals_allreduce_with_the_same_codec(
     Clipping applies to the decoded gradient. PowerSGD would differ, because it samples its initial columns for all of a
     worker's tensors together.
     """
-    plain = train(tmp_path / "plain", Broad("plain"), AllReduce(compress=compress, clip_norm=clip_norm), 2)
-    got = train(tmp_path / "run", Broad("plain"), compressed("data x pipeline", compress, clip_norm=clip_norm), 4)
+    plain = train(tmp_path / "plain", Compressible("plain"), AllReduce(compress=compress, clip_norm=clip_norm), 2)
+    got = train(
+        tmp_path / "run", Compressible("plain"), compressed("data x pipeline", compress, clip_norm=clip_norm), 4
+    )
     assert distance(got, plain) <= EQUAL
-    whole = train_plainly(Broad("plain"), steps=STEPS, batch=24, run_seed=3, clip=clip_norm)
+    whole = train_reference(Compressible("plain"), steps=STEPS, batch=24, run_seed=3, clip=clip_norm)
     assert distance(got, whole) > 10 * EQUAL
 
 
@@ -64,7 +66,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run_dir = tmp_path_factory.mktemp("killed") / "run"
     job: dict[str, Any] = {"save_every": 4, "steps": 10, "faults": [kill(rank=1, step=7)]}
     with pytest.raises(MemberFailed):
-        train(run_dir, Broad(), compressed("data x tensor", "topk:0.05"), 4, **job)
+        train(run_dir, Compressible(), compressed("data x tensor", "topk:0.05"), 4, **job)
     return run_dir
 
 
@@ -78,7 +80,7 @@ def test_layout_change_drops_the_residual_and_notes_it(
     tmp_path: Path, killed: Path, pattern: Pattern, workers: int
 ) -> None:
     shutil.copytree(killed, tmp_path / "run")
-    assert weft.resume(tmp_path / "run", task=Broad(), pattern=pattern, workers=workers).steps == 10
+    assert weft.resume(tmp_path / "run", task=Compressible(), pattern=pattern, workers=workers).steps == 10
     notes = json.loads((tmp_path / "run" / "plan.json").read_text())["notes"]
     assert any("the topk error-feedback residual of gradients is dropped" in note for note in notes)
 
@@ -87,9 +89,9 @@ def test_layout_change_drops_the_residual_and_notes_it(
 def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
     with pytest.raises(MemberFailed):
-        train(tmp_path / "run", Broad(), pattern, 4, save_every=4, steps=10, faults=[kill(rank=1, step=7)])
+        train(tmp_path / "run", Compressible(), pattern, 4, save_every=4, steps=10, faults=[kill(rank=1, step=7)])
     before = RunFolder(tmp_path / "run").config().measured
-    assert weft.resume(tmp_path / "run", task=Broad(), link="tcp").steps == 10
+    assert weft.resume(tmp_path / "run", task=Compressible(), link="tcp").steps == 10
     after = RunFolder(tmp_path / "run").config().measured
     assert before is not None
     assert after is not None
@@ -100,11 +102,11 @@ def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) ->
 # -- replicated parameters
 
 
-class LogsReplicatedWeight(Broad):
+class LogsReplicatedWeight(Compressible):
     """Prints the sum of a replicated weight that is large enough to compress."""
 
     def model(self) -> nn.Module:
-        model = BroadNet()
+        model = CompressibleNet()
         model.start = nn.Sequential(nn.Linear(6, 32), nn.Linear(32, 32))
         return model
 
@@ -168,5 +170,5 @@ def test_unsupported_or_ineffective_compression_is_rejected(
     tmp_path: Path, pattern: str, options: dict[str, Any], kind: type[WeftError], message: str
 ) -> None:
     with pytest.raises(kind, match=message):
-        weft.run(Broad(), pattern, "local", pattern_options=options, workers=2, run_dir=tmp_path / "run")
+        weft.run(Compressible(), pattern, "local", pattern_options=options, workers=2, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import distance, train_on_all
+from tests.support.reference import distance, train_full_batch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
@@ -127,7 +127,7 @@ class Task(weft.Task):
 
 
 def one_process(kept: str) -> dict[str, Tensor]:
-    return {name: t for name, t in train_on_all(Task(kept), STEPS).items() if t.is_floating_point()}
+    return {name: t for name, t in train_full_batch(Task(kept), STEPS).items() if t.is_floating_point()}
 
 
 PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tasks import Residual, Stack
 from tests.support.tiers import rest_soak
 from torch import Tensor, nn
@@ -174,7 +174,7 @@ def test_equals_one_process(tmp_path: Path, name: str) -> None:
     task, layout, settings = UNUSUAL[name]
     train(tmp_path / "run", task, *layout, **settings)
     length = {name: value for name, value in settings.items() if name != "save_every"}
-    expected = train_plainly(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
+    expected = train_reference(task, **{"steps": 6, "batch": 24, "run_seed": 3} | length)
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 

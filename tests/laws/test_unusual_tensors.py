@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.reference import Regression, distance, train_on_all
+from tests.support.reference import Regression, distance, train_full_batch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -121,7 +121,7 @@ def test_equals_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
     cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
-    expected = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
+    expected = {n: t for n, t in train_full_batch(task, STEPS).items() if isinstance(t, Tensor)}
     assert distance({n: got[n] for n in expected}, expected) < EQUAL
 
 
@@ -198,7 +198,7 @@ def test_extra_state_survives_a_resume(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed):
         weft.run(ExtraState(), run_dir=tmp_path / "run", save_every=2, faults=[kill(rank=1, step=4)], **settings)
     weft.resume(tmp_path / "run", task=ExtraState())
-    expected = {n: t for n, t in train_on_all(ExtraState(), STEPS).items() if isinstance(t, Tensor)}
+    expected = {n: t for n, t in train_full_batch(ExtraState(), STEPS).items() if isinstance(t, Tensor)}
     got = final_parameters(tmp_path / "run")
     assert distance({n: got[n] for n in expected}, expected) < EQUAL
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.preflight import prepare
-from tests.support.reference import Merging, Regression, distance, train_plainly
+from tests.support.reference import Merging, Regression, distance, train_reference
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
@@ -99,7 +99,7 @@ def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> No
         run_dir=tmp_path,
         **settings,
     )
-    assert distance(final_parameters(tmp_path), train_plainly(task, steps=5, batch=24, run_seed=3)) < EQUAL
+    assert distance(final_parameters(tmp_path), train_reference(task, steps=5, batch=24, run_seed=3)) < EQUAL
 
 
 @pytest.mark.unit

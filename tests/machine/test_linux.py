@@ -20,7 +20,7 @@ import psutil
 import pytest
 from tests.support.joining import events_of
 from tests.support.limited_linux import OPTIONAL_FUNCTIONS, OPTIONAL_NAMES, limit_kernel, old_python_environment
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 
 from weft.comm.tls import key_in_memory
 from weft.errors import ConfigError
@@ -211,7 +211,7 @@ def test_a_run_recovers_from_a_killed_worker_without_the_optional_calls(tmp_path
 
     (restart,) = events_of(run_dir, "restarted")
     assert restart.values["from_step"] > 0
-    assert distance(final_parameters(run_dir), train_plainly(Regression(), steps=120, batch=25)) < 1e-9
+    assert distance(final_parameters(run_dir), train_reference(Regression(), steps=120, batch=25)) < 1e-9
 
 
 #: Calls and files that only weft.machine.linux may use. Ruff's banned-api cannot see strings, and comm/ is exempt from it.

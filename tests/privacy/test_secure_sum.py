@@ -15,14 +15,14 @@ from tests.support.few_examples import few_examples
 
 from weft.privacy.secure_sum import messages
 from weft.privacy.secure_sum.client import PHASES, ProtocolViolation, SecureClient
-from weft.privacy.secure_sum.primitives import Layout, RingVector, Terms
+from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
 
 
 class Parties:
     """Clients with random inputs. ``drops`` maps a client to the first phase that it does not answer."""
 
-    def __init__(self, count=5, threshold=3, drops=(), layout=Layout(3, 50), zeros=False):  # noqa: B008
+    def __init__(self, count=5, threshold=3, drops=(), layout=RingLayout(3, 50), zeros=False):  # noqa: B008
         self.keys = {f"c{k}": ec.generate_private_key(ec.SECP256R1()) for k in range(count)}
         self.terms = Terms({n: key.public_key() for n, key in self.keys.items()}, threshold, layout, b"round 1")
         rng = np.random.default_rng(0)
@@ -73,7 +73,7 @@ def check_sum(parties):
 def test_a_masked_input_is_uniform_and_differs_in_every_run():
     masked = []
     for _ in range(2):
-        parties = Parties(layout=Layout(1000, 100_000), zeros=True)
+        parties = Parties(layout=RingLayout(1000, 100_000), zeros=True)
         assert not any(parties.run()[0].data)
         masked.append(np.frombuffer(parties.replies["c0", messages.MaskedInput].data, np.uint8))
     for values in (*masked, masked[0] ^ masked[1]):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.browser import CHROMIUM, browser
-from tests.support.recorded_runs import event, make_folder, whole_run
+from tests.support.recorded_runs import event, finished_run_events, make_folder
 from tests.support.report_page import SECTIONS
 from tests.support.tiers import rest_full
 
@@ -23,7 +23,7 @@ pytestmark = [
 @pytest.mark.parametrize(("width", "dark"), rest_full([(390, True), (1400, False)]))
 def test_the_page_in_chromium(tmp_path: Path, width: int, dark: bool) -> None:
     long = "a long warning of one_word_that_does_not_break_" * 5
-    events = [*whole_run(workers=3, steps=200), event("warning", 1.0, text=long)]
+    events = [*finished_run_events(workers=3, steps=200), event("warning", 1.0, text=long)]
     page = write_report(make_folder(tmp_path / "run", events, workers=3, steps=200).path)
     with browser(tmp_path / "profile") as chromium:
         chromium.open(page, width, dark=dark)

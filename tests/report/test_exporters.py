@@ -19,7 +19,7 @@ from weft.config import Config, RunFolder, TaskRef
 from weft.errors import AddressInUse, ConfigError
 from weft.events import Event, read_events
 from weft.plan import Plan
-from weft.report.exporters import Observers, Silent
+from weft.report.exporters import Observers, SilentObserver
 from weft.testing import raise_error
 
 
@@ -93,7 +93,7 @@ def scrape(address: str) -> dict[tuple[str, ...], float]:
     }
 
 
-class Scraper(Silent):
+class Scraper(SilentObserver):
     """Scrapes the run from within, while it goes."""
 
     def __init__(self) -> None:
@@ -214,7 +214,7 @@ class Breaks:
 
 
 def test_an_exporter_that_fails_is_told_and_left_out() -> None:
-    class Hears(Silent):
+    class Hears(SilentObserver):
         def __init__(self) -> None:
             self.kinds: list[str] = []
             self.texts: list[str] = []

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.recorded_runs import event, tick, usage, whole_run
+from tests.support.recorded_runs import event, finished_run_events, tick, usage
 
 from weft.report.history import History, downsample, means, spread
 
@@ -69,7 +69,7 @@ def test_means_leave_out_what_is_not_finite() -> None:
 
 
 def test_a_whole_run() -> None:
-    h = History(whole_run())
+    h = History(finished_run_events())
     assert h.step == 40
     assert h.loss.values == [2.0 / (k + 1) for k in range(40)]
     assert [m.steps for m in h.members.values()] == [40, 40]
@@ -81,7 +81,7 @@ def test_a_whole_run() -> None:
 
 
 def test_a_restart_takes_back_what_came_after_its_checkpoint() -> None:
-    events = whole_run(steps=40)[:-3]
+    events = finished_run_events(steps=40)[:-3]
     events += [event("eval", 2.2, 0, 40, loss=9.0), event("failed", 2.3, 1, cause="killed by SIGKILL", traceback="")]
     events += [event("restarted", 2.4, attempt=1, from_step=25, reason="killed")]
     h = History(events)
@@ -95,7 +95,7 @@ def test_a_restart_takes_back_what_came_after_its_checkpoint() -> None:
 
 
 def test_the_pause_before_a_resume_is_no_time_of_the_run() -> None:
-    first = [e for e in whole_run() if e.kind != "finished"]
+    first = [e for e in finished_run_events() if e.kind != "finished"]
     later = [event("plan", 10_000.0, text=""), event("resumed", 10_000.1, path="c", step=40), usage(10_000.2, 0, 7)]
     h = History([*first, *later])
     assert h.launches == 2
@@ -114,7 +114,7 @@ def test_the_pause_before_a_resume_is_no_time_of_the_run() -> None:
     ],
 )
 def test_outcomes(end: list, writer: int | None, outcome: str) -> None:
-    assert History([*whole_run()[:-1], *end]).outcome(writer) == outcome
+    assert History([*finished_run_events()[:-1], *end]).outcome(writer) == outcome
 
 
 def test_work_is_placed_at_the_end_of_its_stretch() -> None:

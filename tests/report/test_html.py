@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
-from tests.support.recorded_runs import event, make_folder, tick, usage, whole_run
+from tests.support.recorded_runs import event, finished_run_events, make_folder, tick, usage
 from tests.support.report_page import SECTIONS
 from tests.support.tiers import rest_full
 
@@ -25,7 +25,7 @@ from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.machine.resource_usage import Usage
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.report_sections import Chart, Line, Section, Table
+from weft.patterns.report_sections import Chart, Line, ReportTable, Section
 from weft.report.charts import make_axis, round_step, time_axis
 from weft.report.html import render, write_report
 
@@ -91,7 +91,7 @@ def page_of(path: Path, events: Iterable[Event], **config: object) -> tuple[str,
 
 
 def test_a_finished_run(tmp_path: Path) -> None:
-    _, text = page_of(tmp_path / "run", whole_run())
+    _, text = page_of(tmp_path / "run", finished_run_events())
     for section in SECTIONS:
         assert section in text
     for words in ("finished", "40 of 40", "0.8750", "2 kB", "4 kB", "500 B", "worker 1", "250 MB", "checkpoints/step"):
@@ -104,15 +104,15 @@ STATES = {
     "no event at all": [],
     "started": [event("plan", 0.0, text=""), event("started", 0.1, 0, pid=5), usage(0.1, 0, 5)],
     "one step": [event("plan", 0.0, text=""), event("started", 0.1, 0, pid=5), tick(0.2, 0, 1, [1.0])],
-    "all NaN": whole_run(losses=[None] * 40),
-    "one NaN": whole_run(losses=[1.0] * 20 + [None] + [1.0] * 19),
-    "constant": whole_run(losses=[0.0] * 40),
-    "huge": whole_run(losses=[1e300] * 39 + [1e-300]),
-    "many steps": whole_run(steps=5000, losses=[1.0 + (k == 2345) * 1e6 for k in range(5000)]),
-    "many workers": whole_run(workers=40),
+    "all NaN": finished_run_events(losses=[None] * 40),
+    "one NaN": finished_run_events(losses=[1.0] * 20 + [None] + [1.0] * 19),
+    "constant": finished_run_events(losses=[0.0] * 40),
+    "huge": finished_run_events(losses=[1e300] * 39 + [1e-300]),
+    "many steps": finished_run_events(steps=5000, losses=[1.0 + (k == 2345) * 1e6 for k in range(5000)]),
+    "many workers": finished_run_events(workers=40),
     "same instant": [tick(0.0, 0, 1, [1.0]), usage(0.0, 0, 1), event("failed", 0.0, 0, cause="at once", traceback="")],
-    "clock went back": [*whole_run(), usage(-5.0, 0, 100), tick(-4.0, 0, 41, [1.0])],
-    "GPU": [*whole_run(), usage(2.0, 0, 100, gpu_bytes=10**9, peak_gpu_bytes=2 * 10**9, gpu_percent=55)],
+    "clock went back": [*finished_run_events(), usage(-5.0, 0, 100), tick(-4.0, 0, 41, [1.0])],
+    "GPU": [*finished_run_events(), usage(2.0, 0, 100, gpu_bytes=10**9, peak_gpu_bytes=2 * 10**9, gpu_percent=55)],
 }
 
 
@@ -147,14 +147,17 @@ def test_every_state_has_a_page(tmp_path: Path, state: str) -> None:
 def test_any_losses_have_a_page(
     tmp_path_factory: pytest.TempPathFactory, losses: list[float | None], restart: int
 ) -> None:
-    events = whole_run(steps=len(losses), losses=losses)[:-1]
+    events = finished_run_events(steps=len(losses), losses=losses)[:-1]
     events += [event("failed", 99, 0, cause="x", traceback=""), event("restarted", 99, attempt=1, from_step=restart)]
     page_of(tmp_path_factory.mktemp("any") / "run", events, steps=len(losses))
 
 
 def test_a_failed_run_leads_with_its_cause(tmp_path: Path) -> None:
     cause = "RuntimeError: <script>alert(1)</script> & more"
-    events = [*whole_run()[:-3], event("failed", 2.5, 1, cause=cause, traceback="Traceback\n  File <x>\nRuntimeError")]
+    events = [
+        *finished_run_events()[:-3],
+        event("failed", 2.5, 1, cause=cause, traceback="Traceback\n  File <x>\nRuntimeError"),
+    ]
     page, text = page_of(tmp_path / "run", events)
     assert "failed" in text
     assert "worker 1 failed after step 40" in text
@@ -165,19 +168,21 @@ def test_a_failed_run_leads_with_its_cause(tmp_path: Path) -> None:
 
 def test_hostile_names_are_text(tmp_path: Path) -> None:
     evil = '"><img src=x onerror=alert(1)>'
-    page, text = page_of(tmp_path / "run", [*whole_run(), event("warning", 1.0, text=evil)], task=TaskRef(name=evil))
+    page, text = page_of(
+        tmp_path / "run", [*finished_run_events(), event("warning", 1.0, text=evil)], task=TaskRef(name=evil)
+    )
     assert "<img" not in page
     assert text.count(evil) >= 2
 
 
 def test_an_interrupted_run_says_how_to_go_on(tmp_path: Path) -> None:
-    _, text = page_of(tmp_path / "run", [*whole_run()[:-1], event("stopped", 3.0, 0, 40, reason="asked to")])
+    _, text = page_of(tmp_path / "run", [*finished_run_events()[:-1], event("stopped", 3.0, 0, 40, reason="asked to")])
     assert "interrupted" in text
     assert f"weft resume {tmp_path / 'run'}" in text
 
 
 def test_a_run_that_is_still_going_says_so(tmp_path: Path) -> None:
-    folder = make_folder(tmp_path / "run", whole_run()[:-3])
+    folder = make_folder(tmp_path / "run", finished_run_events()[:-3])
     assert "ended unexpectedly" in render(folder)
     with folder.locked():
         text = " ".join(check(render(folder)).text)
@@ -188,7 +193,7 @@ def test_a_run_that_is_still_going_says_so(tmp_path: Path) -> None:
 
 
 def test_a_restart_shows_what_was_taken_back(tmp_path: Path) -> None:
-    events = [*whole_run()[:-3], event("failed", 2.2, 1, cause="killed by SIGKILL", traceback="")]
+    events = [*finished_run_events()[:-3], event("failed", 2.2, 1, cause="killed by SIGKILL", traceback="")]
     events += [event("restarted", 2.4, attempt=1, from_step=20, reason="killed"), tick(3.0, 0, 21, [0.1] * 20)]
     page, text = page_of(tmp_path / "run", events)
     assert "rolled back by a restart" in text
@@ -197,7 +202,9 @@ def test_a_restart_shows_what_was_taken_back(tmp_path: Path) -> None:
 
 
 def test_threads_of_one_process_are_one_line(tmp_path: Path) -> None:
-    events = [e for e in whole_run() if e.kind != "usage"] + [usage(t, m, 77) for t in (0.1, 1.0, 2.0) for m in (0, 1)]
+    events = [e for e in finished_run_events() if e.kind != "usage"] + [
+        usage(t, m, 77) for t in (0.1, 1.0, 2.0) for m in (0, 1)
+    ]
     _, text = page_of(tmp_path / "run", events)
     assert "workers 0-1" in text
 
@@ -206,23 +213,23 @@ def test_a_pattern_adds_its_own_section(tmp_path: Path, monkeypatch: pytest.Monk
     def sections(self: AllReduce, events: Iterable[Event]) -> list[Section]:
         num = sum(e.kind == "ticks" for e in events)
         chart = Chart("Distance", "round", [Line("d", [0, 1, 2], [3.0, math.nan, 1.0])])
-        return [Section("Consensus", f"{num} ticks were told.", [chart], [Table(["peer", "x"], [["a<b", 1.5]])])]
+        return [Section("Consensus", f"{num} ticks were told.", [chart], [ReportTable(["peer", "x"], [["a<b", 1.5]])])]
 
     monkeypatch.setattr(AllReduce, "report_sections", sections)
-    _, text = page_of(tmp_path / "run", whole_run())
+    _, text = page_of(tmp_path / "run", finished_run_events())
     for words in ("Consensus", "8 ticks were told.", "Distance", "a<b", "1.5"):
         assert words in text
 
 
 def test_a_torn_last_line_is_no_reason_to_fail(tmp_path: Path) -> None:
-    folder = make_folder(tmp_path / "run", whole_run()[:-1])
+    folder = make_folder(tmp_path / "run", finished_run_events()[:-1])
     with folder.events.open("ab") as file:
         file.write(b'{"kind":"tic')
     assert "ended unexpectedly" in render(folder)
 
 
 def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
-    folder = make_folder(tmp_path / "run", whole_run())
+    folder = make_folder(tmp_path / "run", finished_run_events())
     assert write_report(folder.path) == folder.path / "report.html"
     out = write_report(folder.path, tmp_path / "other.html")
     assert out.read_text().endswith("</html>\n") or out.read_text().endswith("</html>")
@@ -236,7 +243,7 @@ def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
 def test_what_is_not_finite_leaves_a_gap(tmp_path: Path) -> None:
     """A line drawn across would tell of losses that never were."""
     losses = [1.0] * 20 + [None] + [1.0] * 19
-    page, _ = page_of(tmp_path / "run", whole_run(losses=losses))
+    page, _ = page_of(tmp_path / "run", finished_run_events(losses=losses))
     (path,) = re.findall(r'<path class="line c0" d="([^"]*)"/>', page[: page.index('id="time"')])[:1]
     assert path.count("M") == 2
 

@@ -6,7 +6,7 @@ from tests.support.recorded_runs import event, tick
 from weft.events import Event
 from weft.report.history import History
 from weft.report.measurement import TrialReader
-from weft.report.totals import Totals
+from weft.report.totals import RunTotals
 from weft.report.trackers.scalars import Scalars
 
 PLAN = event("plan", 3, text="")
@@ -27,7 +27,7 @@ def test_readers_agree_after_a_rollback(rollback: list[Event], step: int) -> Non
     losses = [1.0] * step + [2.0]
     history = History(events)
     reader = TrialReader(events)
-    totals = Totals(4)
+    totals = RunTotals(4)
     totals.restore_history(events, 4)
     scalars = Scalars()
     rows = [row for each in events for row in scalars.rows(each) if "train/loss" in row.values]

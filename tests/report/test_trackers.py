@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import msgspec
 import psutil
 import pytest
-from tests.support.recorded_runs import event, make_folder, make_plan, usage, whole_run
+from tests.support.recorded_runs import event, finished_run_events, make_folder, make_plan, usage
 from tests.support.tracker_stores import Curves, local_only, read_mlflow, read_tensorboard, read_wandb
 from typer.testing import CliRunner
 
@@ -26,11 +26,11 @@ from weft.cli import app
 from weft.config import PLAN, Config, TaskRef
 from weft.driver.resume_request import tracking
 from weft.events import Event
-from weft.report.exporters import Silent, exported
+from weft.report.exporters import SilentObserver, exported
 from weft.report.history import History
 from weft.report.redaction import Redaction
 from weft.report.trackers import trackers_of, upload, upload_process
-from weft.report.trackers.scalars import Row
+from weft.report.trackers.scalars import ScalarRow
 from weft.testing import raise_error
 
 ALL = "wandb,mlflow,tensorboard"
@@ -120,7 +120,7 @@ def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> 
     folder = make_folder(tmp_path / "run", own_loop(), workers=1, task=task, track=ALL)
     plan = msgspec.structs.replace(make_plan(1, 0), epochs=None)
     folder.write(PLAN, plan)
-    with folder.locked(), exported(folder.config(), folder, Silent()) as observers:
+    with folder.locked(), exported(folder.config(), folder, SilentObserver()) as observers:
         observers.on_plan(plan)
         for each in own_loop():
             observers.on_event(each)
@@ -187,13 +187,13 @@ def test_the_warning_has_the_command_that_sends_what_was_missed(tmp_path: Path) 
 
 
 def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = make_folder(tmp_path / "run", whole_run())
+    folder = make_folder(tmp_path / "run", finished_run_events())
     with folder.events.open("ab") as file:
         file.write(b'{"kind": "half a li')
     steps: list[int] = []
     down, statuses = iter([False, True, True]), iter(["", "", "", "finished"])
 
-    def log(rows: Sequence[Row]) -> None:
+    def log(rows: Sequence[ScalarRow]) -> None:
         if next(down, False):
             raise ConnectionError("no answer")
         steps.extend(row.step for row in rows if "train/loss" in row.values)
@@ -201,7 +201,7 @@ def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(upload, "BATCH_EVENTS", 7)
     monkeypatch.setattr(upload, "open_run", lambda *_: Mock(identity={"id": "1"}, log=log))
     told: list[str] = []
-    upload.Upload("mlflow", folder, lambda kind, _: told.append(kind)).follow(lambda _: next(statuses))
+    upload.TrackerUpload("mlflow", folder, lambda kind, _: told.append(kind)).follow(lambda _: next(statuses))
     assert steps == list(range(1, 41))
     assert told == ["tracker", "warning"]
 

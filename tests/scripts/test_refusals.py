@@ -20,7 +20,7 @@ from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
 from weft.scripts.loss_check import loss_warning
 from weft.scripts.request import PATTERN, SUPPORTED_OPTIONS, make_config, request_from_environment
-from weft.scripts.spec import Request
+from weft.scripts.spec import ScriptRequest
 
 SCRIPT = """
 import numpy as np, torch, weft
@@ -282,19 +282,19 @@ def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
 
 
 def test_command_and_script_must_not_contradict_each_other() -> None:
-    command = Request(pattern="localsgd", options={"every": "5"})
-    assert command.merged(Request(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
+    command = ScriptRequest(pattern="localsgd", options={"every": "5"})
+    assert command.merged(ScriptRequest(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
     with pytest.raises(ConfigError, match="every=5.* in the launch command.*every=6"):
-        command.merged(Request(pattern="localsgd", options={"every": 6}), "the script")
+        command.merged(ScriptRequest(pattern="localsgd", options={"every": 6}), "the script")
 
 
 def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
     run_dir = str(tmp_path / "run")
-    first = make_config(Request(run_dir=run_dir, track="tensorboard", keep=7), ["train.py"], 2)
+    first = make_config(ScriptRequest(run_dir=run_dir, track="tensorboard", keep=7), ["train.py"], 2)
     RunFolder.create(tmp_path / "run").write_config(first)
-    again = make_config(Request(run_dir=run_dir), ["train.py"], 2)
+    again = make_config(ScriptRequest(run_dir=run_dir), ["train.py"], 2)
     assert (again.track, again.keep) == ("tensorboard", 7)
-    assert make_config(Request(run_dir=run_dir, track="none"), ["train.py"], 2).track == "none"
+    assert make_config(ScriptRequest(run_dir=run_dir, track="none"), ["train.py"], 2).track == "none"
     assert "calls run.save()" in weft_command("export", run_dir).stderr
 
 
@@ -308,7 +308,7 @@ def test_what_is_for_tasks_and_what_is_for_scripts_is_told(tmp_path: Path) -> No
 
 def test_trackers_get_each_argument_of_a_script_but_its_secrets() -> None:
     command = ["train.py", "--lr", "0.1", "--shift", "-2", "--amp", "--hf-token", "abcdefgh", "--batch-size=8"]
-    settings = settings_of(make_config(Request(), command, 2), None)
+    settings = settings_of(make_config(ScriptRequest(), command, 2), None)
     options = [settings[f"task_options.{name}"] for name in ("lr", "shift", "amp", "hf_token", "batch_size")]
     assert options == [0.1, -2, True, "***", 8]
     assert "abcdefgh" not in str(settings)

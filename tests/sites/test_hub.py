@@ -10,7 +10,7 @@ import pytest
 from tests.support.sites import NAMES
 
 from weft import Federated
-from weft.comm.grpc_stream import CHUNK_BYTES, Connection, listen
+from weft.comm.grpc_stream import CHUNK_BYTES, ClientStream, listen
 from weft.comm.identity import Identity
 from weft.sites import messages
 from weft.sites.hub import Hub
@@ -36,7 +36,7 @@ class Served:
 
     def dial(self, name):
         identity = Identity.read(self.folder / f"{name}.key")
-        return self.stack.enter_context(Connection(self.address, identity, self.identity.party, ""))
+        return self.stack.enter_context(ClientStream(self.address, identity, self.identity.party, ""))
 
     def join(self, name, wait=True):
         connection = self.dial(name)

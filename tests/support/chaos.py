@@ -21,7 +21,7 @@ import pytest
 import torch
 
 from weft.comm.endpoint import Arrival, Event, Joined, Lost, Sending, Silent
-from weft.comm.framing import Head, Kind
+from weft.comm.framing import FrameKind, Head
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
 from weft.driver.planning.saving import Saving
@@ -91,7 +91,7 @@ class SimulatedEndpoint:
     def memory(self, nbytes: int) -> memoryview:
         return np.zeros(nbytes, np.uint8).data
 
-    def look(self, peers: Any, doing: object) -> None: ...
+    def poll(self, peers: Any, doing: object) -> None: ...
 
     def reach(self, peers: Any, wait_s: float = 0.0) -> set[int]:
         refused = {peer for peer in peers if peer in self.net.ended}
@@ -107,7 +107,7 @@ class SimulatedEndpoint:
             return sending
         self.sent += 1
         self.net.inject_faults(self)
-        head = Head(Kind.DATA, self.member, 0, seq, meta, sum(memoryview(p).nbytes for p in payload))
+        head = Head(FrameKind.DATA, self.member, 0, seq, meta, sum(memoryview(p).nbytes for p in payload))
         self.net.put(self.member, peer, Frame(head, list(payload), 0.0, sending))
         return sending
 
@@ -470,8 +470,12 @@ class RecordingReporter:
 def instrument_servers(monkeypatch: pytest.MonkeyPatch, history: History) -> None:
     serving = importlib.import_module("weft.patterns.parameter_server.serving.server")
     replication = importlib.import_module("weft.patterns.parameter_server.coordination.replication")
-    step, bring, close = serving.Server.step, replication.Replication.bring, serving.Server.on_close
-    count, join, activate = serving.Server.count, serving.Server.join, replication.Replication.activate_if_known
+    step, bring, close = serving.ShardServer.step, replication.Replication.catch_up, serving.ShardServer.on_close
+    count, join, activate = (
+        serving.ShardServer.mark_applied,
+        serving.ShardServer.aggregate,
+        replication.Replication.activate_if_known,
+    )
 
     def counted(server: Any, done: Any) -> None:
         count(server, done)
@@ -506,21 +510,21 @@ def instrument_servers(monkeypatch: pytest.MonkeyPatch, history: History) -> Non
         note(server, shard)
 
     def brought(replicated: Any, shard: Any, install: Any) -> None:
-        before = shard.holding.version
+        before = shard.store.version
         bring(replicated, shard, install)
-        if shard.holding.version > before:
+        if shard.store.version > before:
             note(replicated.server, shard)
 
     def note(server: Any, shard: Any) -> None:
-        tensors = [*shard.holding.values, *shard.holding.tables]
+        tensors = [*shard.store.values, *shard.store.tables]
         values = b"".join(v.detach().numpy().tobytes() for v in tensors)
-        history.applied.append((server.rank, server.epoch, shard.number, shard.holding.version, values))
+        history.applied.append((server.rank, server.epoch, shard.number, shard.store.version, values))
 
-    monkeypatch.setattr(serving.Server, "on_close", closed)
-    monkeypatch.setattr(serving.Server, "step", stepped)
-    monkeypatch.setattr(replication.Replication, "bring", brought)
-    monkeypatch.setattr(serving.Server, "count", counted)
-    monkeypatch.setattr(serving.Server, "join", joined)
+    monkeypatch.setattr(serving.ShardServer, "on_close", closed)
+    monkeypatch.setattr(serving.ShardServer, "step", stepped)
+    monkeypatch.setattr(replication.Replication, "catch_up", brought)
+    monkeypatch.setattr(serving.ShardServer, "mark_applied", counted)
+    monkeypatch.setattr(serving.ShardServer, "aggregate", joined)
     monkeypatch.setattr(replication.Replication, "activate_if_known", activated)
 
 

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from weft.codecs.selection import (
-    Choice,
+    CodecChoice,
     ExchangeOption,
     LinkRow,
     Probe,
 )
 from weft.cost import LinkSpeed
 
-WHOLE = ExchangeOption(compress="none", bytes_sent=25e6, rounds=2)
+UNCOMPRESSED = ExchangeOption(compress="none", bytes_sent=25e6, rounds=2)
 BF16 = ExchangeOption(compress="bf16", bytes_sent=12.5e6, rounds=2, encode_s=1e-3, decode_s=1e-3)
 TOPK = ExchangeOption(compress="topk:0.01", bytes_sent=25e4, rounds=2, encode_s=20e-3, decode_s=5e-3)
 
 
-def probe_of(speed: LinkSpeed, choice: Choice, step_s: float = 0.0) -> Probe:
+def probe_of(speed: LinkSpeed, choice: CodecChoice, step_s: float = 0.0) -> Probe:
     return Probe(
         world=2,
         transport="gloo",
@@ -24,6 +24,6 @@ def probe_of(speed: LinkSpeed, choice: Choice, step_s: float = 0.0) -> Probe:
         nbytes=25_000_000,
         compressible=25_000_000,
         step_s=step_s,
-        ways=[WHOLE, BF16, TOPK],
+        ways=[UNCOMPRESSED, BF16, TOPK],
         choice=choice,
     )

@@ -36,37 +36,37 @@ def inject(monkeypatch, patterns=(), tasks=None, folder="", **replaced):
     monkeypatch.setattr(checks, "PATTERNS", patterns)
 
 
-def crash(seat):
+def crash(handle):
     print("cannot load a library", flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def leak(seat):
+def leak(handle):
     raise OSError(f"cannot read {os.path.expanduser('~/x')} from https://me:hunter22@example.org")
 
 
-def hang(seat):
+def hang(handle):
     time.sleep(3600)
 
 
-def old_driver(seat):
+def old_driver(handle):
     for name in ("libcuda.so.1", "libnvidia-ml.so.1"):
-        ctypes.CDLL(f"{seat.spec.payload['stubs']}/{name}")
+        ctypes.CDLL(f"{handle.spec.payload['stubs']}/{name}")
     torch.version.cuda = "13.0"
     os.environ.pop("CUDA_VISIBLE_DEVICES", None)
-    probes.driver(seat)
+    probes.driver(handle)
 
 
-def lost_all_reduce(seat):
-    link = seat.link()
-    with mock.patch.object(link, "all_reduce"), mock.patch.object(seat, "link", return_value=link):
-        probes.collectives(seat)
+def lost_all_reduce(handle):
+    link = handle.link()
+    with mock.patch.object(link, "all_reduce"), mock.patch.object(handle, "link", return_value=link):
+        probes.collectives(handle)
 
 
-def third_gpu_miscalculates(seat):
+def third_gpu_miscalculates(handle):
     conv2d = probes.F.conv2d
     with mock.patch.object(probes.F, "conv2d", lambda x, w: conv2d(x, w) * (1.001 if x.device.index == 2 else 1)):
-        probes.gpu(seat)
+        probes.gpu(handle)
 
 
 class SlightlyWrong(SelfTest):

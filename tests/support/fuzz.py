@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from weft.comm import framing
-from weft.comm.framing import HEADER_BYTES, Head, Kind, Meta
+from weft.comm.framing import HEADER_BYTES, FrameKind, Head, Meta
 
 SHAPES = (
     (),
@@ -34,7 +34,7 @@ LENGTHS = (0, 1, 2**20, 2**20 + 1, 2**32, 2**36, 2**36 + 1, 2**63, 2**64 - 1)
 
 def frame(
     rng: random.Random,
-    kind: Kind = Kind.DATA,
+    kind: FrameKind = FrameKind.DATA,
     sender: int = 1,
     incarnation: int = 0,
     seq: int = 1,
@@ -44,7 +44,7 @@ def frame(
     if meta is None:
         shapes = tuple(rng.choice(SHAPES[:5]) for _ in range(rng.randrange(3)))
         meta = Meta(rng.choice(("all_reduce sum", "all_gather", "", "x" * 50)), shapes, ("float32",) * len(shapes))
-    payload = rng.randbytes(rng.choice((0, 1, 12, 40, 4000)) if kind is Kind.DATA else 0)
+    payload = rng.randbytes(rng.choice((0, 1, 12, 40, 4000)) if kind is FrameKind.DATA else 0)
     return framing.encode_head(Head(kind, sender, incarnation, seq, meta.encode(), len(payload))) + payload
 
 

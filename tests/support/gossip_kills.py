@@ -28,7 +28,7 @@ from weft.config import CHECKPOINTS
 from weft.driver.supervision import restarts
 from weft.errors import Interrupted
 from weft.events import Event
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.report.lines import LineBuffer
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import RestartBudget
@@ -100,7 +100,7 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
-class Killer(Silent):
+class Killer(SilentObserver):
     """Observes the run in the main thread, and kills peers from another thread."""
 
     def __init__(self, seed: int) -> None:

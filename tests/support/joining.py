@@ -14,10 +14,10 @@ import weft
 from weft.config import RunFolder
 from weft.driver.join_client import Stay
 from weft.events import Event, read_events
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 
-class Watcher(Silent):
+class Watcher(SilentObserver):
     """Calls ``on[kind]`` with the first event of that kind."""
 
     def __init__(self, **on: Callable[[Event], object]) -> None:
@@ -37,14 +37,14 @@ class Joiners:
 
     def __init__(self, pool: ThreadPoolExecutor, task: Callable[[], weft.Task | None], count: int = 1) -> None:
         self.pool, self.task, self.count = pool, task, count
-        self.stays: list[Future[Stay]] = []
+        self.futures: list[Future[Stay]] = []
 
     def __call__(self, opened: Event) -> None:
         address = opened.values["address"]
-        self.stays = [self.pool.submit(weft.join, address, task=self.task()) for _ in range(self.count)]
+        self.futures = [self.pool.submit(weft.join, address, task=self.task()) for _ in range(self.count)]
 
-    def ends(self) -> list[Stay]:
-        return [stay.result(60) for stay in self.stays]
+    def results(self) -> list[Stay]:
+        return [stay.result(60) for stay in self.futures]
 
 
 class OtherModel(Regression):

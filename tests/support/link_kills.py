@@ -80,7 +80,7 @@ class Survivor:
     ranks: tuple[int, ...] = ()
 
 
-def commit(trial: Trial) -> list[Survivor]:
+def run_trial(trial: Trial) -> list[Survivor]:
     """Run the trial and return each survivor's outcome. No process is left running."""
     prepare, connect, clean_up = TRANSPORTS[trial.transport]
     shared = prepare(trial.world)
@@ -168,7 +168,7 @@ def _has_ended(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
 
 
-def standing() -> dict[str, set[str]]:
+def open_resources() -> dict[str, set[str]]:
     """Return the resources that trials could leak: children, file descriptors, listeners and shared memory.
 
     Shared memory counts only if no process has mapped it, because unrelated processes also create some.
@@ -221,7 +221,7 @@ def main() -> None:
         wrong = 0
         for key in range(number):
             trial = Trial.draw(key, transport)
-            outcomes = commit(trial)
+            outcomes = run_trial(trial)
             seconds += [s.seconds for s in outcomes]
             for s in outcomes:
                 if s.ranks != (trial.victim,) or not s.error.startswith("PeerLost"):

@@ -55,7 +55,7 @@ class Constant(Regression):
         return None
 
 
-class Roomy(Regression):
+class LargeTensors(Regression):
     """A model of 0.5 MB. Unless ``lent`` is None, workers assert whether they read it from shared memory."""
 
     def __init__(self, lent: bool | None = None) -> None:
@@ -63,14 +63,14 @@ class Roomy(Regression):
         self.lent = lent
 
     def model(self) -> nn.Module:
-        take, lent = worker.ParameterTransfer.take, self.lent
+        take, lent = worker.ParameterTransfer.load_parameters, self.lent
 
         def watched(transfer: worker.ParameterTransfer, servers: Any) -> None:
             assert all(values.flags.owndata is not lent for values in transfer.connection.values.values())
             take(transfer, servers)
 
         if lent is not None and take.__name__ != "watched":  # in a worker's process
-            worker.ParameterTransfer.take = watched  # type: ignore[method-assign]
+            worker.ParameterTransfer.load_parameters = watched  # type: ignore[method-assign]
         return nn.Sequential(nn.Linear(6, 8000), nn.Tanh(), nn.Linear(8000, 1))
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:

@@ -84,6 +84,6 @@ class TensorFactoryNet(nn.Module):
         return self.end(h + torch.linspace(0, 1, word.size(-1)).to(word)).mean(1).cpu()
 
 
-class Idioms(Regression):
+class TensorFactories(Regression):
     def model(self) -> nn.Module:
         return TensorFactoryNet()

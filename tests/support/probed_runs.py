@@ -18,7 +18,7 @@ import weft
 from weft.errors import WeftError
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 BLOCKS = 4
 
@@ -119,7 +119,7 @@ def shared_mappings() -> Iterator[range]:
 
 
 @dataclass
-class Run(Silent):
+class Run(SilentObserver):
     """What a run did. It deliberately keeps neither the plan nor the config.
 
     Attributes:

@@ -8,7 +8,7 @@ from typing import Any
 from weft.comm.link import Link
 from weft.comm.process_group_backend import process_groups
 from weft.comm.shm import Region, ShmLink
-from weft.testing.conformance import Make, Outcome, in_processes
+from weft.testing.conformance import Make, RankOutcome, in_processes
 
 
 def shm() -> Make:
@@ -19,7 +19,7 @@ def shm() -> Make:
     )
 
 
-def ranks(world: int, fn: Callable[[Link], Any], deadline_s: float = 20.0) -> list[Outcome]:
+def ranks(world: int, fn: Callable[[Link], Any], deadline_s: float = 20.0) -> list[RankOutcome]:
     def within(link: Link) -> Any:
         with process_groups(link):
             return fn(link)

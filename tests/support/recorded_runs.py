@@ -54,7 +54,7 @@ def usage(at: float, member: int, pid: int, **values: Any) -> Event:
     return event("usage", at, member, **(defaults | values))
 
 
-def whole_run(workers: int = 2, steps: int = 40, losses: list[float | None] | None = None) -> list[Event]:
+def finished_run_events(workers: int = 2, steps: int = 40, losses: list[float | None] | None = None) -> list[Event]:
     """Return the events of a finished run, with a tick of ten steps every half second."""
     losses = losses or [2.0 / (k + 1) for k in range(steps)]
     out = [event("plan", 0.0, text="")]

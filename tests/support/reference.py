@@ -25,7 +25,7 @@ def seed(value: int) -> None:
     np.random.seed(value % 2**32)
 
 
-def train_plainly(
+def train_reference(
     task: weft.Task,
     *,
     steps: int,
@@ -58,7 +58,7 @@ def train_plainly(
     return {n: t.detach() for n, t in model.state_dict().items() if t.is_floating_point()}
 
 
-def train_on_all(task: weft.Task, steps: int) -> dict[str, Tensor]:
+def train_full_batch(task: weft.Task, steps: int) -> dict[str, Tensor]:
     """Train one process with the full training set as every batch, and return the model's state."""
     batch = [torch.stack(column).double() for column in zip(*task.data()[0], strict=True)]
     model = task.model().double()
@@ -70,7 +70,7 @@ def train_on_all(task: weft.Task, steps: int) -> dict[str, Tensor]:
     return dict(model.state_dict())
 
 
-def train_ahead(
+def train_extrapolated(
     task: weft.Task, steps: int, ahead: float, start: int = 0, batch: int = 24, run_seed: int = 0, restart: int = 0
 ) -> tuple[dict[str, Tensor], float]:
     """Train one process with gradients at extrapolated parameters. Return final parameters and validation loss.
@@ -307,7 +307,7 @@ class Ragged(Regression):
         return (model(batch) - batch.prod(1, keepdim=True)).pow(2).mean()
 
 
-def train_apart(
+def train_local_sgd(
     task: weft.Task,
     *,
     workers: int,
@@ -317,7 +317,7 @@ def train_apart(
     outer: tuple[float, float, bool] = (1.0, 0.0, False),
     island: int = 1,
     start: int = 0,
-    meet_at: Iterable[int] = (),
+    sync_at: Iterable[int] = (),
     run_seed: int = 0,
     shares: Callable[[int], Iterable[np.ndarray]] | None = None,
 ) -> dict[str, Tensor]:
@@ -365,7 +365,7 @@ def train_apart(
             weights, local_steps = [0.0] * len(models), 0
             for a, p in zip(anchor, (p for p in models[0].parameters() if p.requires_grad), strict=True):
                 a.data.copy_(p.data)
-        elif local_steps == every or step == steps or step in set(meet_at):
+        elif local_steps == every or step == steps or step in set(sync_at):
             for k, a in enumerate(anchor):
                 params = [[p for p in m.parameters() if p.requires_grad][k] for m in models]
                 total = sum(w * (a.data - p.data) for w, p in zip(weights, params, strict=True))

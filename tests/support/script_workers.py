@@ -69,9 +69,9 @@ def from_source(source: str) -> Callable[[], Any]:
 
 def init_process_group(backend: str = "gloo") -> None:
     """Replace ``torch.distributed.init_process_group`` in a script under ``on_workers``."""
-    seat = this_process().seat
-    store = torch.distributed.PrefixStore("script", seat.store)
-    torch.distributed.init_process_group(backend, store=store, rank=seat.spec.member, world_size=seat.world)
+    handle = this_process().handle
+    store = torch.distributed.PrefixStore("script", handle.store)
+    torch.distributed.init_process_group(backend, store=store, rank=handle.spec.member, world_size=handle.world)
 
 
 class Launcher:
@@ -114,7 +114,7 @@ def _fork(
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         this_process.cache_clear()
         process = this_process()
-        process.seat, process.spec = Launcher(rank, workers, scratch, folder / "run"), spec
+        process.handle, process.spec = Launcher(rank, workers, scratch, folder / "run"), spec
         intercept(process)
         sys.argv = ["train.py"]
         torch.set_default_dtype(torch.float64)
@@ -130,8 +130,8 @@ def _fork(
             process.on_exit()
         elif process.run is not None:
             process.run.finish(error)
-        if process.seat.log is not None:
-            process.seat.log.close(error)
+        if process.handle.log is not None:
+            process.handle.log.close(error)
 
     with tempfile.TemporaryDirectory() as scratch:
         (notes := Path(scratch, "notes")).touch()

@@ -53,7 +53,7 @@ class Gated(nn.Module):
         return self.down(F.dropout(torch.sigmoid(self.gate(x)) * self.up(x) * self.scale, self.dropout, self.training))
 
 
-class Dropped(Wide):
+class WithDropout(Wide):
     dropout = 0.3
 
 
@@ -63,17 +63,17 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
     return final_parameters(result.run_dir)
 
 
-class Reads(Regression):
+class ScalarOfShard(Regression):
     """Reduces a sharded activation to a Python scalar, which must have the unsharded value on every worker."""
 
     def model(self) -> nn.Module:
-        return ReadsNet()
+        return ScalarOfShardNet()
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
         return {"up": "column", "down": "row"}  # the automatic plan would not shard this pair, because of the reduction
 
 
-class ReadsNet(nn.Module):
+class ScalarOfShardNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.up, self.down = nn.Linear(6, 8), nn.Linear(8, 1)
@@ -102,7 +102,7 @@ class SGDLM(NarrowLM):
         return torch.optim.SGD(params, lr=0.1)
 
 
-class Stepped(Wide):
+class WithAdamW(Wide):
     """AdamW with weight decay and the given implementation flags."""
 
     def __init__(self, **how: bool) -> None:
@@ -113,17 +113,17 @@ class Stepped(Wide):
         return torch.optim.AdamW(params, lr=0.01, weight_decay=0.1, **self.how)
 
 
-class Broad(Regression):
+class Compressible(Regression):
     """Weight matrices of 4096 elements, so that even half of one is large enough to compress."""
 
     def model(self) -> nn.Module:
-        return BroadNet()
+        return CompressibleNet()
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
         return {"blocks.*.up": "column", "blocks.*.down": "row"}
 
 
-class BroadNet(nn.Module):
+class CompressibleNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.start, self.end = nn.Linear(6, 32), nn.Linear(32, 1)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.reference import Regression
 
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 
 class Slow(Regression):
@@ -26,7 +26,7 @@ class Slow(Regression):
         return super().loss(model, batch)
 
 
-class AtSteps(Silent):
+class AtSteps(SilentObserver):
     """Calls each action once, with this observer, as soon as the run has reported the action's step."""
 
     def __init__(self, actions):

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import cast, distance, train_plainly
+from tests.support.reference import cast, distance, train_reference
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -129,8 +129,8 @@ def test_three_workers_match_one_process(tmp_path: Path, name: str, options: dic
         task, workers=3, steps=8, batch=50, seed=3, dtype="float64", cluster="inprocess", run_dir=tmp_path / "run"
     )
     parameters = final_parameters(result.run_dir)
-    assert distance(parameters, train_plainly(task, steps=8, batch=50, run_seed=3)) <= 1e-9
-    assert distance(parameters, train_plainly(task, steps=1, batch=50, run_seed=3)) > 1e-6, "training had no effect"
+    assert distance(parameters, train_reference(task, steps=8, batch=50, run_seed=3)) <= 1e-9
+    assert distance(parameters, train_reference(task, steps=1, batch=50, run_seed=3)) > 1e-6, "training had no effect"
 
     model = task.model().double()
     model.load_state_dict(parameters)

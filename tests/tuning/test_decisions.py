@@ -20,17 +20,17 @@ from weft.errors import ConfigError
 from weft.task_loading import load_task
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.tuning import halving, pictures
-from weft.tuning.definition import Definition, Request
-from weft.tuning.goals import Goal, pareto_front, parse_goals
+from weft.tuning.definition import Definition, StudyRequest
+from weft.tuning.goals import Objective, pareto_front, parse_goals
 from weft.tuning.importance import importance
 from weft.tuning.request import name_task
 from weft.tuning.resources import Allocation, Resources, gpu_names
 from weft.tuning.results import Result, Study, Trial
 from weft.tuning.sampling import propose
 from weft.tuning.space import Dimension, grid, option_types, parse_dimension, with_owner
-from weft.tuning.terminal import Live
+from weft.tuning.terminal import StudyDisplay
 
-LOSS = [Goal("loss", "min")]
+LOSS = [Objective("loss", "min")]
 OF_TASK = {"lr": "float", "noise": "float", "width": "int", "widths": "int,...", "start": "int", "bias": "bool"}
 
 
@@ -90,7 +90,7 @@ class Loose(Digits):
 )
 def test_trials_receive_the_choices_that_were_given(name: str, choices: list[Any]) -> None:
     space = [with_owner(parse_dimension(name, choices), option_types(Loose), ["allreduce"])]
-    definition = Definition(request=Request(task=f"{__name__}:Loose"), space=space)
+    definition = Definition(request=StudyRequest(task=f"{__name__}:Loose"), space=space)
     for point, choice in zip(grid(space, 20) or (), choices, strict=True):
         for task_class in (Loose, None):
             assert repr(load_task(definition.arguments(point).config(task_class).task).options[name]) == repr(choice)
@@ -114,7 +114,7 @@ class Named(DigitsMLP):
 
 def test_an_option_is_searched_and_set_only_under_a_pattern_that_has_it() -> None:
     space = space_of(pattern="allreduce,localsgd", every="5,20")
-    definition = Definition(request=Request(task="a b.py:T", pattern_options={"outer": "diloco"}), space=space)
+    definition = Definition(request=StudyRequest(task="a b.py:T", pattern_options={"outer": "diloco"}), space=space)
     assert [definition.arguments(point).command() for point in grid(space, 3) or ()] == [
         "weft run 'a b.py:T' --pattern allreduce",
         "weft run 'a b.py:T' --pattern localsgd -o outer=diloco -o every=5",
@@ -125,8 +125,8 @@ def test_an_option_is_searched_and_set_only_under_a_pattern_that_has_it() -> Non
 
 def test_goals_go_the_way_that_the_task_declares() -> None:
     known = {"rmse": "", "accuracy": "max", "loss": "min"}
-    assert parse_goals([], known) == [Goal("accuracy", "max")]
-    assert parse_goals(["rmse:min", "bytes"], known) == [Goal("rmse", "min"), Goal("bytes", "min")]
+    assert parse_goals([], known) == [Objective("accuracy", "max")]
+    assert parse_goals(["rmse:min", "bytes"], known) == [Objective("rmse", "min"), Objective("bytes", "min")]
     with pytest.raises(ConfigError, match="rmse:max or rmse:min"):
         parse_goals(["rmse"], known)
 
@@ -148,7 +148,7 @@ def test_a_task_object_is_built_again_or_refused() -> None:
 def test_the_front_is_what_nothing_dominates(points: list[tuple[int, int]]) -> None:
     results = {k: {"a": a, "b": b} for k, (a, b) in enumerate(points)}
     truth = {k for k, p in enumerate(points) if not any(q != p and q[0] <= p[0] and q[1] >= p[1] for q in points)}
-    assert set(pareto_front(results, [Goal("a", "min"), Goal("b", "max")])) == truth
+    assert set(pareto_front(results, [Objective("a", "min"), Objective("b", "max")])) == truth
 
 
 @few_examples
@@ -175,7 +175,7 @@ def test_halving_keeps_the_whole_front() -> None:
     trials = [
         Trial(number=k, params={}, results=[Result(1, {"loss": a, "bytes": b})]) for k, (a, b) in enumerate(points)
     ]
-    goals = [*LOSS, Goal("bytes", "min")]
+    goals = [*LOSS, Objective("bytes", "min")]
     assert [halving.decide(trial, trials, 4, goals) for trial in trials] == ["run", "run", "run", "prune"]
 
 
@@ -209,7 +209,7 @@ def searched(definition: Definition, loss: Any) -> list[Trial]:
 @pytest.mark.smoke
 def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
     space = space_of(pattern="allreduce,localsgd", every="1..50", lr="1e-6..1:log", noise="0..1")
-    definition = Definition(request=Request(), space=space, goals=LOSS, trials=48)
+    definition = Definition(request=StudyRequest(), space=space, goals=LOSS, trials=48)
     trials = searched(definition, lambda params: abs(math.log10(params["lr"]) + 2))
     assert sum(trial.metrics["loss"] for trial in trials[-16:]) / 16 < 1.0  # at random: 1.67
     assert all(("every" in trial.params) == (trial.params["pattern"] == "localsgd") for trial in trials)
@@ -219,7 +219,7 @@ def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
 
 @pytest.mark.full
 def test_no_point_is_tried_twice() -> None:
-    definition = Definition(request=Request(), space=space_of(width="1..16"), goals=LOSS, trials=15)
+    definition = Definition(request=StudyRequest(), space=space_of(width="1..16"), goals=LOSS, trials=15)
     assert len({trial.params["width"] for trial in searched(definition, lambda params: params["width"])}) == 15
 
 
@@ -231,9 +231,9 @@ def test_no_trial_is_pruned_for_one_that_has_trained_longer() -> None:
 
 
 def test_a_setting_at_its_default_is_not_left_open() -> None:
-    saved = Request(settings={"seed": 3}, task_options={"width": "8"})
-    Request(settings={"dtype": "auto"}).check_same(saved, "s")
-    for asked in (Request(settings={"seed": 0}), Request(task_options={})):
+    saved = StudyRequest(settings={"seed": 3}, task_options={"width": "8"})
+    StudyRequest(settings={"dtype": "auto"}).check_same(saved, "s")
+    for asked in (StudyRequest(settings={"seed": 0}), StudyRequest(task_options={})):
         with pytest.raises(ConfigError, match="The study s has"):
             asked.check_same(saved, "s")
 
@@ -255,9 +255,9 @@ def test_a_log_range_is_drawn_on_a_log_axis(low: float, high: float) -> None:
 
 @pytest.mark.parametrize(("count", "has_caveat"), [(8, True), (50, False)])
 def test_importances_from_few_trials_have_a_caveat(count: int, has_caveat: bool, tmp_path: Path) -> None:
-    definition = Definition(request=Request(), space=space_of(lr="0..1", noise="0..1"), goals=LOSS, trials=count)
+    definition = Definition(request=StudyRequest(), space=space_of(lr="0..1", noise="0..1"), goals=LOSS, trials=count)
     trials = [Trial(number=k, params={"lr": 0.1, "noise": 0.1}, state="failed") for k in range(count)]
     study, console = Study(definition, trials, {"lr": 1.0}, tmp_path), Console(record=True)
-    Live(console).show(study, whole=False)
+    StudyDisplay(console).show(study, whole=False)
     for shown in (pictures.importances(study), console.export_text()):
         assert (f"only {count} trials are unreliable" in shown) == has_caveat

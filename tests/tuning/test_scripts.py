@@ -9,7 +9,7 @@ from tests.support.toy_script import METRIC, write_script
 
 import weft
 from weft.errors import ConfigError
-from weft.tuning.definition import Request, RunArguments
+from weft.tuning.definition import RunArguments, StudyRequest
 
 pytestmark = pytest.mark.multiprocess
 
@@ -43,7 +43,9 @@ def test_the_best_learning_rate_is_found_and_its_command_reproduces_the_result()
 )
 def test_searched_values_become_arguments(given, searched, expected):
     settings = {"workers": 2, "threads": 1, "seed": 3, "pattern": "localsgd"}
-    arguments = RunArguments("a.py", searched.split(), ["outer=diloco"], settings, Request(arguments=given.split()))
+    arguments = RunArguments(
+        "a.py", searched.split(), ["outer=diloco"], settings, StudyRequest(arguments=given.split())
+    )
     assert (
         arguments.command() == f"weft launch --workers 2 --threads 1 --pattern localsgd -o outer=diloco a.py {expected}"
     )

@@ -32,7 +32,7 @@ from weft.driver import Interrupts, make_config
 from weft.driver.request import open_cluster
 from weft.errors import ConfigError, RunFolderError
 from weft.finished_run.difference import final_parameters
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.tasks.digits import DigitsMLP
 from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.runner import train
@@ -74,9 +74,10 @@ def test_pauses_change_no_bit(tmp_path: Path, pattern: str, options: dict[str, A
     settings = {"steps": 60, "dtype": "float64", "partition": "shuffle"}
     config = make_config(Regression("adamw"), pattern, cluster, {}, options, 24, 2, **settings)
     with open_cluster(config) as session:
-        whole = train(config, tmp_path / "whole", Silent(), Interrupts(), session)
+        whole = train(config, tmp_path / "whole", SilentObserver(), Interrupts(), session)
         parts = [
-            train(config, tmp_path / "paused", Silent(), Interrupts(pause_at=at), session) for at in (0.2, 0.4, None)
+            train(config, tmp_path / "paused", SilentObserver(), Interrupts(pause_at=at), session)
+            for at in (0.2, 0.4, None)
         ]
     assert [part.finished for part in parts] == [False, False, True]
     assert 0 < parts[0].result.step < parts[1].result.step < parts[2].result.step == whole.result.step

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.errors import ConfigError, Incompatible
+from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -42,25 +43,15 @@ class Combine:
 
     presets: ClassVar[Mapping[str, Combine]]
 
-    rule: Literal["mean", "median", "trimmed", "krum", "geometric", "clip"] = field(
-        default="mean", metadata={"doc": "aggregation rule: the mean, or a Byzantine-robust rule"}
+    rule: Literal["mean", "median", "trimmed", "krum", "geometric", "clip"] = option_field(
+        "mean", "aggregation rule: the mean, or a Byzantine-robust rule"
     )
-    f: int = field(
-        default=0,
-        metadata={"doc": ("number of Byzantine updates to tolerate (for trimmed, krum, and any rule with nearest)")},
+    f: int = option_field(0, "number of Byzantine updates to tolerate (for trimmed, krum, and any rule with nearest)")
+    nearest: bool = option_field(
+        False, "first replace each update with the mean of its nearest neighbors; helps on heterogeneous data"
     )
-    nearest: bool = field(
-        default=False,
-        metadata={
-            "doc": ("first replace each update with the mean of its nearest neighbors; helps on heterogeneous data")
-        },
-    )
-    chosen: int = field(
-        default=1, metadata={"doc": ("for krum: number of updates to average (more than 1 gives Multi-Krum)")}
-    )
-    radius: float = field(
-        default=1.0, metadata={"doc": ("for clip: clipping radius, as a multiple of the median distance")}
-    )
+    chosen: int = option_field(1, "for krum: number of updates to average (more than 1 gives Multi-Krum)")
+    radius: float = option_field(1.0, "for clip: clipping radius, as a multiple of the median distance")
 
     def __post_init__(self) -> None:
         if self.nearest and not self.robust:

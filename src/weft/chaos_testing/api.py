@@ -24,7 +24,7 @@ from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError
 from weft.patterns import registry
 from weft.patterns.base import Pattern
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -156,7 +156,7 @@ def guarantee_of(config: Config, session: Session, is_resized: bool) -> Guarante
         return "metric"
     if not is_resized:
         return "exact"
-    prepared = prepare(config, session, Silent(), None)
+    prepared = prepare(config, session, SilentObserver(), None)
     pattern, facts = prepared.pattern, prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
     is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)

@@ -18,7 +18,7 @@ from weft.errors import MemberFailed
 from weft.events import Event, EventLog
 from weft.plan import Plan
 from weft.report.formatting import format_members
-from weft.report.progress import Progress
+from weft.report.progress import ProgressObserver
 
 SIGNALS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
 SPAN = 0.75  # the part of the run that faults are spread over; the rest is a margin, so that the last one lands
@@ -43,7 +43,7 @@ def make_schedule(kinds: Sequence[str], count: int, seed: int, steps: int) -> li
     ]
 
 
-class Stopwatch(Progress):
+class Stopwatch(ProgressObserver):
     """An observer that measures a run's training time, from its first reported step to its last."""
 
     first_at = last_at = 0.0

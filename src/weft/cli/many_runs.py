@@ -102,14 +102,14 @@ def compare(
     """Compare patterns on a task or a script, and recommend one."""
     from weft.comparison.api import compare as race
     from weft.comparison.folder import PAGE
-    from weft.comparison.table import Live, render
+    from weft.comparison.table import ComparisonDisplay, render
     from weft.driver import Interrupts
     from weft.settings.options import parse_assignments
 
     if data is not None:
         t = [*t, data_option(data)]
     console = PipedConsole(stderr=json_)
-    with Live(console) as live:
+    with ComparisonDisplay(console) as live:
         found = race(
             task,
             patterns,
@@ -223,11 +223,11 @@ def tune(
     from weft.settings.options import parse_assignments
     from weft.tuning.api import tune as search
     from weft.tuning.space import split_assignments
-    from weft.tuning.terminal import Live
+    from weft.tuning.terminal import StudyDisplay
 
     if data is not None:
         t = [*t, data_option(data)]
-    live = Live(PipedConsole(stderr=json_))
+    live = StudyDisplay(PipedConsole(stderr=json_))
     with live.status:
         found = search(
             task,

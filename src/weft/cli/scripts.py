@@ -120,12 +120,14 @@ def launch(
     """
     from weft.clusters.host_list import format_hosts, parse_hosts
     from weft.scripts import launcher
-    from weft.scripts.spec import Request, ScriptSpec
+    from weft.scripts.spec import ScriptRequest, ScriptSpec
     from weft.settings.options import parse_assignments
 
     options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
     pattern = pattern or ("allreduce" if options else None)
-    request = Request(pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline)
+    request = ScriptRequest(
+        pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline
+    )
     if standalone and hosts:
         raise Incompatible("--standalone runs all workers on this machine, but --hosts lists others. Remove one.")
     slots = parse_hosts(hosts, workers) if hosts else {}

@@ -85,7 +85,8 @@ class ForkServer:
         self.children: dict[int, Child] = {}
         self.transports: list[GroupTransport] = []
         self.namespaces: list[NetworkNamespace] = []
-        self.board, self.respawn_state = CallBoard([]), RespawnState([])
+        self.board = CallBoard([])
+        self.respawn_state = RespawnState([])
         self.pids: dict[int, int] = {}  # processes of the latest start, including those that have exited
         self.preload: list[str] = []
         self.suspended: dict[int, float] = {}  # the seconds for which each child has been stopped, by PID
@@ -374,10 +375,13 @@ def importing() -> Iterator[None]:
 
 
 def main() -> None:
-    fd, parent, is_bare = int(sys.argv[1]), int(sys.argv[2]), BARE in sys.argv[3:]
+    fd = int(sys.argv[1])
+    parent = int(sys.argv[2])
+    is_bare = BARE in sys.argv[3:]
     die_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
-    launcher, pid = Pipe(socket.socket(fileno=fd)), os.getpid()
+    launcher = Pipe(socket.socket(fileno=fd))
+    pid = os.getpid()
     os.set_inheritable(fd, False)
     if is_bare:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -45,13 +45,11 @@ class ForkedProcessHandle(ProcessHandle):
         respawn_state: RespawnState,
         stack_fd: int,
     ) -> None:
-        self.spec, self._pipe, self._transports, self._board, self._respawn_state = (
-            spec,
-            pipe,
-            transports,
-            board,
-            respawn_state,
-        )
+        self.spec = spec
+        self._pipe = pipe
+        self._transports = transports
+        self._board = board
+        self._respawn_state = respawn_state
         self._stop = False
         signal.signal(STOP, self._on_stop)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP})

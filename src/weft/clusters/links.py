@@ -44,7 +44,9 @@ def open_link(spec: LinkSpec, rank: int, store: Store | None = None, shared: Any
             link = ShmLink(shared, rank, spec.deadline_s, members=members)
         case "shm":
             assert store is not None
-            link = hierarchical.meet_in_memory(rank, range(spec.world), store, spec.nbytes, spec.deadline_s, members)
+            link = hierarchical.join_shared_memory(
+                rank, range(spec.world), store, spec.nbytes, spec.deadline_s, members
+            )
         case "tcp" | "inproc":
             endpoint = shared or open_endpoint(spec, rank, store)
             link = RingLink(endpoint, rank, spec.world, spec.transport, spec.deadline_s, **options)

@@ -58,15 +58,15 @@ def agents() -> tuple[str, ...]:
     return (ancestor_id(MARK),) if MARK in os.environ else ()
 
 
-def use_store(seat: ProcessHandle) -> None:
+def use_store(handle: ProcessHandle) -> None:
     """Write rank 0's address to torchrun's store, or wait for it and report it. This runs in a helper process."""
     from weft.comm.torch_distributed import connect_store
 
     try:
-        store = connect_store(**seat.spec.payload["store"])
-        if seat.spec.payload["address"]:
-            store.set("leader", seat.spec.payload["address"])
-        seat.send({"address": store.get("leader").decode()})
+        store = connect_store(**handle.spec.payload["store"])
+        if handle.spec.payload["address"]:
+            store.set("leader", handle.spec.payload["address"])
+        handle.send({"address": store.get("leader").decode()})
     except RuntimeError as error:
         raise CommError(str(error)) from error
 

@@ -73,7 +73,9 @@ class Host:
 
     def __init__(self, address: str, keeper: subprocess.Popen[bytes]) -> None:
         self.address = address
-        self.standing = NetworkNamespace(address, _files(keeper.pid))  # for processes that are not started by ``popen``
+        self.namespace = NetworkNamespace(
+            address, _files(keeper.pid)
+        )  # for processes that are not started by ``popen``
         self._keeper = keeper
         self._started: list[subprocess.Popen[Any]] = []
 

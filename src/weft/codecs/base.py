@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 
-class Keys(NamedTuple):
+class CodecKeys(NamedTuple):
     """The values from which a codec derives its random numbers: the run's seed, the exchange number and the rank."""
 
     seed: int
@@ -64,14 +64,14 @@ class Codec(ABC):
     biased: ClassVar[bool] = True
 
     @abstractmethod
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         """Compress ``x`` into a flat payload of the size that ``nbytes`` reports.
 
         The payload is uint8, or has a summable dtype if the codec is linear. The next call may overwrite it.
         """
 
     @abstractmethod
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         """Decode ``payload``, scale the result by ``alpha`` and add it to ``out``.
 
         ``keys`` must have the seed and exchange number that were used for encoding.
@@ -85,11 +85,11 @@ class Codec(ABC):
         """Return the size in bytes of each all-reduce in one exchange of a linear codec."""
         return [self.nbytes(numel, itemsize)]
 
-    def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
+    def decode(self, payload: Tensor, out: Tensor, keys: CodecKeys) -> None:
         out.zero_()
         self.add_to(out, payload, keys)
 
-    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
+    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: CodecKeys) -> Tensor:
         """Encode ``residual + x`` and store the compression error in ``residual``. ``x`` is not modified.
 
         Subclasses may override this with a faster, fused implementation.
@@ -98,7 +98,7 @@ class Codec(ABC):
         self.add_to(residual, payload, keys, alpha=-1.0)
         return payload
 
-    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
+    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: CodecKeys) -> None:
         """Write the sum of all ranks' decoded payloads to ``out``.
 
         The payloads are added in rank order, so the result is bit-identical on all ranks.
@@ -107,7 +107,7 @@ class Codec(ABC):
         for payload in payloads:
             self.add_to(out, payload, keys)
 
-    def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
+    def exchange(self, x: Tensor, keys: CodecKeys, world: int, residual: Tensor | None = None) -> Exchanging:
         """Sum ``x`` over all ranks in place, sending it in compressed form.
 
         This generator yields communication requests, which the caller performs. If ``residual`` is given, it is added
@@ -116,7 +116,7 @@ class Codec(ABC):
         payload = self.encode(x, keys) if residual is None else self.encode_with_feedback(x, residual, keys)
         yield from self.send(payload, x, keys)
 
-    def send(self, payload: Tensor, x: Tensor, keys: Keys) -> Exchanging:
+    def send(self, payload: Tensor, x: Tensor, keys: CodecKeys) -> Exchanging:
         """Exchange ``payload``, and overwrite ``x`` with the decoded sum over all ranks."""
         if self.linear:
             yield Sum([payload])
@@ -160,23 +160,23 @@ class GatheredCodec(Codec):
                 f"The {self.name} payload for {len(x)} elements must have {nbytes} bytes, but it has {len(payload)}."
             )
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         return self._encode(x, None, keys)
 
-    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
+    def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: CodecKeys) -> Tensor:
         return self._encode(residual, x, keys)
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         self._decode(out, [payload], float(alpha), clear=False)
 
-    def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
+    def decode(self, payload: Tensor, out: Tensor, keys: CodecKeys) -> None:
         self._decode(out, [payload], 1.0, clear=True)
 
-    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
+    def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: CodecKeys) -> None:
         self._decode(out, payloads, 1.0, clear=True)
 
     @abstractmethod
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         """Encode ``x`` and return the payload.
 
         For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and

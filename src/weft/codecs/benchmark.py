@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import torch
 
-from weft.codecs.base import Gather, Keys, Segments
+from weft.codecs.base import CodecKeys, Gather, Segments
 from weft.codecs.error_feedback import CodecWrapper
 from weft.codecs.factory import build
 from weft.codecs.momentum import Momentum
@@ -72,7 +72,7 @@ def measure(
         x.copy_(given)
         if agree(time.perf_counter() - started_s) > budget_s and len(runs) >= 2:
             break
-        runs.append(_run(feedback, x, Keys(0, len(runs), 0), world))
+        runs.append(_run(feedback, x, CodecKeys(0, len(runs), 0), world))
     warm = runs[1:]  # the first run includes page faults
     return CodecSpeed(
         statistics.median(run.encode_s for run in warm),
@@ -87,7 +87,7 @@ def _values(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tenso
     return (x * x * x).to(device)
 
 
-def _run(feedback: CodecWrapper, x: torch.Tensor, keys: Keys, world: int) -> CodecSpeed:
+def _run(feedback: CodecWrapper, x: torch.Tensor, keys: CodecKeys, world: int) -> CodecSpeed:
     """Time one exchange. The work before its last communication request counts as encoding, the rest as decoding."""
     arrivals, gathers = 1, False
     exchanging = feedback.exchange(x, keys, world)

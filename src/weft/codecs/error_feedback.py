@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Exchanging, Keys, Segments
+from weft.codecs.base import Codec, CodecKeys, Exchanging, Segments
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.sparsify import Sparsifier
 
@@ -39,7 +39,7 @@ class CodecWrapper:
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
 
-    def exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+    def exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
         yield from self.codec.exchange(x, keys, world)
 
     def take_back(self, name: str, share: Tensor) -> None:
@@ -71,12 +71,12 @@ class ErrorFeedback(CodecWrapper):
         self.segments, self.residual = segments, torch.zeros_like(like)
         self.warmup, self.exchanges = warmup, 0
 
-    def exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+    def exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
         self._warm_up()
         self.exchanges += 1
         yield from self._exchange(x, keys, world)
 
-    def _exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+    def _exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
         return self.codec.exchange(x, keys, world, self.residual)
 
     def _warm_up(self) -> None:
@@ -117,7 +117,7 @@ class MomentumCorrection(ErrorFeedback):
         super().__init__(codec, segments, like, warmup)
         self.momentum = RunningMomentum(momentum, like)
 
-    def _exchange(self, x: Tensor, keys: Keys, world: int) -> Exchanging:
+    def _exchange(self, x: Tensor, keys: CodecKeys, world: int) -> Exchanging:
         return self.codec.send(self.codec.encode_with_momentum(x, self.residual, self.momentum, keys), x, keys)
 
     def state_dict(self) -> dict[str, Any]:

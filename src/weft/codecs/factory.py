@@ -5,18 +5,18 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, GatheredCodec, Keys, Segments
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments
 from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, MomentumCorrection
 from weft.codecs.fused.codecs import MIN_NUMEL, FusedInt8, FusedQsgd, FusedSign, FusedTopK, kernels_for
 from weft.codecs.half_precision import Cast
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.powersgd import PowerSgd
 from weft.codecs.sparsify import RandomBlocks, RandomK, Sparsifier
-from weft.codecs.spec import CODECS, Spec
+from weft.codecs.spec import CODECS, CodecSpec
 from weft.errors import UnknownName
 
 
-def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
+def build_codec(spec: CodecSpec, segments: Segments, seed: int = 0) -> Codec:
     a = spec.arguments
     match spec.name:
         case "bf16" | "fp16":
@@ -40,10 +40,10 @@ def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
     raise UnknownName.of("codec", spec.name, list(CODECS))
 
 
-def preload_kernels(spec: Spec, like: Tensor, momentum: Momentum | None = None) -> None:
+def preload_kernels(spec: CodecSpec, like: Tensor, momentum: Momentum | None = None) -> None:
     """Load or compile the kernels that a codec uses on ``like``, so that this does not count as training time."""
     shape = torch.Size([MIN_NUMEL])
-    codec, keys = build_codec(spec, [("", shape)]), Keys(0, 0, 0)
+    codec, keys = build_codec(spec, [("", shape)]), CodecKeys(0, 0, 0)
     if not isinstance(codec, GatheredCodec) or not kernels_for(like):
         return
     x, residual = like.new_zeros(2, *shape)
@@ -55,7 +55,13 @@ def preload_kernels(spec: Spec, like: Tensor, momentum: Momentum | None = None) 
 
 
 def build(
-    spec: Spec, segments: Segments, like: Tensor, *, seed: int = 0, momentum: Momentum | None = None, warmup: int = 0
+    spec: CodecSpec,
+    segments: Segments,
+    like: Tensor,
+    *,
+    seed: int = 0,
+    momentum: Momentum | None = None,
+    warmup: int = 0,
 ) -> CodecWrapper:
     """Build the codec for ``spec``, with error feedback if it needs it.
 

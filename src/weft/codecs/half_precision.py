@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys, Scratch
+from weft.codecs.base import Codec, CodecKeys, Scratch
 
 PIECE = 1 << 17  # elements per chunk, sized to stay in the cache
 
@@ -25,16 +25,16 @@ class Cast(Codec):
         self.dtype = {"bf16": torch.bfloat16, "fp16": torch.float16}[name]
         self._scratch = Scratch()
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         return self._scratch("payload", len(x), self.dtype, x.device).copy_(x)
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         for start in range(0, len(out), PIECE):  # adding mixed dtypes would allocate a full-size temporary
             part = out[start : start + PIECE]
             work = self._scratch("work", len(part), out.dtype, out.device)
             part.add_(work.copy_(payload[start : start + PIECE]), alpha=alpha)
 
-    def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
+    def decode(self, payload: Tensor, out: Tensor, keys: CodecKeys) -> None:
         out.copy_(payload)
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Exchanging, Keys, Scratch, Segments, Sum
+from weft.codecs.base import Codec, CodecKeys, Exchanging, Scratch, Segments, Sum
 from weft.codecs.spec import warmup_value
 
 
@@ -145,7 +145,7 @@ class PowerSgd(Codec):
         first = self._scratch("first", self._p_numel + self._whole_numel, x.dtype, x.device)
         return first, first[: self._p_numel], first[self._p_numel :], self._q
 
-    def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
+    def exchange(self, x: Tensor, keys: CodecKeys, world: int, residual: Tensor | None = None) -> Exchanging:
         """Replace ``x`` with a low-rank approximation of its sum over all ranks (Algorithms 1 and 2 of the paper).
 
         All ranks compute one approximation together, so each rank's residual is its own input minus the approximated
@@ -173,7 +173,7 @@ class PowerSgd(Codec):
                 part = slice(matrix.start, matrix.start + matrix.numel)
                 residual[part].sub_(x[part], alpha=1 / world)
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         """Compress ``x`` without communicating. The payload holds P, the uncompressed tensors and Q, in that order.
 
         The stored Q, from which the next exchange starts, is not modified.
@@ -190,7 +190,7 @@ class PowerSgd(Codec):
         payload[: len(first)] = first
         return payload
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         p, whole = payload[: self._p_numel], payload[self._p_numel : self._p_numel + self._whole_numel]
         for m, left, right in self._each(out, p, payload[self._p_numel + self._whole_numel :]):
             m.addmm_(left.T, right, alpha=alpha)

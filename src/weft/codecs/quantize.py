@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, GatheredCodec, Keys, Segments
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments
 
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
 MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
@@ -63,7 +63,7 @@ class Blocks(GatheredCodec):
     def codes_of(self, codes: Tensor, values: slice) -> Tensor:
         return codes[values.start * self.bits // 8 : -(-values.stop * self.bits // 8)]
 
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         payload, work = self.payload(x), self.work(x)
         scales, codes = self.parts(payload, x)
         noise = self._noise(keys, x.device)
@@ -88,7 +88,7 @@ class Blocks(GatheredCodec):
                 if into is buffer:
                     total.add_(buffer, alpha=alpha)
 
-    def _noise(self, keys: Keys, device: torch.device) -> RoundingNoise | None:
+    def _noise(self, keys: CodecKeys, device: torch.device) -> RoundingNoise | None:
         return None
 
     @abstractmethod
@@ -169,7 +169,7 @@ class Qsgd(Blocks):
         super().__init__(block, 8 if levels > 7 else 4)
         self.levels = levels
 
-    def _noise(self, keys: Keys, device: torch.device) -> RoundingNoise:
+    def _noise(self, keys: CodecKeys, device: torch.device) -> RoundingNoise:
         return RoundingNoise(keys.own(), device)
 
     def _quantize(
@@ -292,7 +292,7 @@ class Sign(GatheredCodec):
             values = x[t.start : t.start + t.numel].view(t.rows, t.columns)
             yield SignedMatrix(values, factors[rows], factors[columns], codes[signs])
 
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if plus is not None:
             return Codec.encode_with_feedback(self, plus, x, keys)
         payload = self.payload(x)

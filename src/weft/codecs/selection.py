@@ -37,7 +37,7 @@ class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
         return self.seconds(speed) - min(self.overlap_s, self.overlap_share * self.bytes_sent / speed.bytes_per_s)
 
 
-class Choice(msgspec.Struct, frozen=True):
+class CodecChoice(msgspec.Struct, frozen=True):
     compress: str
     why: str
 
@@ -72,7 +72,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     compressible: int
     step_s: float  # compute time between two exchanges; 0 if unknown
     ways: list[ExchangeOption]
-    choice: Choice
+    choice: CodecChoice
 
     @property
     def speed(self) -> LinkSpeed:
@@ -81,7 +81,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
 
 def choose(
     whole: ExchangeOption, ways: Sequence[ExchangeOption], speed: LinkSpeed, nbytes: int, between_s: float = 0.0
-) -> Choice:
+) -> CodecChoice:
     """Choose a codec, or no compression, for a link with the given ``speed``.
 
     A more aggressive codec is chosen only if it makes a step at least ``MIN_GAIN`` times faster than the best option so
@@ -103,9 +103,11 @@ def choose(
     )
     if best is whole:
         beside = f" next to {format_time(between_s)} of compute" if between_s else ""
-        return Choice(whole.compress, f"{begin}{beside}, and no codec makes that {MIN_GAIN:g}x faster")
+        return CodecChoice(whole.compress, f"{begin}{beside}, and no codec makes that {MIN_GAIN:g}x faster")
     gain = whole.seconds(speed) / best.seconds(speed)
-    return Choice(best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup")
+    return CodecChoice(
+        best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup"
+    )
 
 
 def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> float:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, GatheredCodec, Keys, Scratch
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Scratch
 from weft.codecs.momentum import RunningMomentum
 from weft.codecs.spec import warmup_value
 
@@ -46,7 +46,7 @@ class Sparsifier(Codec):
     def warm_up(self, done: float) -> None:
         self.ratio = warmup_value(1.0, self.final_ratio, done)
 
-    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: Keys) -> Tensor:
+    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: CodecKeys) -> Tensor:
         """Update ``momentum`` with ``x``, and encode the result with error feedback. ``x`` may be overwritten.
 
         Sending an element that had a nonzero residual also resets its momentum (momentum factor masking). Rounding to
@@ -119,7 +119,7 @@ class TopK(Sparsifier, GatheredCodec):
                 )
         return parts
 
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not len(x):
             return self.payload(x)
         chosen, large = self._select(x, plus)
@@ -128,7 +128,7 @@ class TopK(Sparsifier, GatheredCodec):
             x.scatter_(0, chosen, errors)
         return payload
 
-    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: Keys) -> Tensor:
+    def encode_with_momentum(self, x: Tensor, residual: Tensor, momentum: RunningMomentum, keys: CodecKeys) -> Tensor:
         was_delayed = self._add_momentum(x, residual, momentum)
         chosen, large = self._select(residual, None)
         payload, errors = self._pack(residual, chosen, large)
@@ -284,7 +284,7 @@ class RandomK(Sparsifier):
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         return num_kept(self.ratio, numel) * itemsize
 
-    def _chosen(self, numel: int, keys: Keys, device: torch.device) -> Tensor:
+    def _chosen(self, numel: int, keys: CodecKeys, device: torch.device) -> Tensor:
         k = num_kept(self.ratio, numel)
         if not k:
             return torch.empty(0, dtype=torch.int64, device=device)
@@ -294,11 +294,11 @@ class RandomK(Sparsifier):
         begin = keys.shared(cycle).random(k) * sizes
         return torch.from_numpy(bounds[:-1] + (begin.astype(np.int64) + keys.number % cycle) % sizes).to(device)
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         payload = self._scratch("payload", num_kept(self.ratio, len(x)), x.dtype, x.device)
         return torch.index_select(x, 0, self._chosen(len(x), keys, x.device), out=payload)
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         out.index_add_(0, self._chosen(len(out), keys, out.device), payload, alpha=alpha)
 
 
@@ -324,7 +324,7 @@ class RandomBlocks(Sparsifier):
     def _num_chosen(self, numel: int) -> int:
         return num_kept(self.ratio, -(-numel // self.block))
 
-    def _chosen(self, numel: int, keys: Keys) -> Indices:
+    def _chosen(self, numel: int, keys: CodecKeys) -> Indices:
         total, m = -(-numel // self.block), self._num_chosen(numel)
         if not m:
             return np.empty(0, np.int64)
@@ -335,7 +335,7 @@ class RandomBlocks(Sparsifier):
         first = keys.number % cycle * m
         return np.sort(np.take(self._order[1], range(first, first + m), mode="wrap"))
 
-    def encode(self, x: Tensor, keys: Keys) -> Tensor:
+    def encode(self, x: Tensor, keys: CodecKeys) -> Tensor:
         chosen = self._chosen(len(x), keys)
         payload = self._scratch("payload", len(chosen) * self.block, x.dtype, x.device)
         whole = len(x) // self.block
@@ -346,7 +346,7 @@ class RandomBlocks(Sparsifier):
             rows[-1].zero_()[: len(x) - whole * self.block] = x[whole * self.block :]
         return payload
 
-    def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
+    def add_to(self, out: Tensor, payload: Tensor, keys: CodecKeys, alpha: float = 1.0) -> None:
         chosen = self._chosen(len(out), keys)
         whole = len(out) // self.block
         inside = torch.from_numpy(chosen[chosen < whole]).to(out.device)

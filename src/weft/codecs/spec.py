@@ -92,7 +92,7 @@ STANDALONE_CODECS = tuple(name for name in CODECS if name not in ("dgc", "powers
 
 
 @dataclass(frozen=True)
-class Spec:
+class CodecSpec:
     """A parsed codec spec: a key of CODECS and the codec's arguments by name."""
 
     name: str
@@ -166,7 +166,7 @@ def usages(of_gradients: bool = True) -> list[str]:
     return [choice.usage(name) for name, choice in CODECS.items() if of_gradients or not choice.needs_momentum]
 
 
-def parse(text: str) -> Spec:
+def parse(text: str) -> CodecSpec:
     """Parse a codec spec. Raise UnknownName for an unknown codec, and ConfigError for invalid arguments."""
     name, *given = text.split(":")
     if name in (NONE, AUTO) and given:
@@ -192,4 +192,4 @@ def parse(text: str) -> Spec:
                 f"In compress={text!r}, the argument {argument.name}={given[k]!r} is invalid. Use {argument.wanted}."
             )
         arguments[argument.name] = value
-    return Spec(name, arguments)
+    return CodecSpec(name, arguments)

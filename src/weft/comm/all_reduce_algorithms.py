@@ -27,7 +27,7 @@ Span = tuple[int, int]  # (start, stop) in bytes
 NOTHING: Span = (0, 0)
 
 
-class Step(NamedTuple):
+class ScheduleStep(NamedTuple):
     """One step of a schedule, in which a rank sends and receives at the same time.
 
     Attributes:
@@ -51,7 +51,7 @@ class Step(NamedTuple):
         return both and max(self.gives[0], self.takes[0]) < min(self.gives[1], self.takes[1])
 
 
-Schedule = Callable[[int, int, int], Iterator[Step]]  # (rank, world, nbytes)
+Schedule = Callable[[int, int, int], Iterator[ScheduleStep]]  # (rank, world, nbytes)
 
 
 def chunk_bounds(nbytes: int, world: int) -> list[int]:
@@ -60,22 +60,22 @@ def chunk_bounds(nbytes: int, world: int) -> list[int]:
     return [min(k * per_chunk, nbytes) for k in range(world + 1)]
 
 
-def ring(rank: int, world: int, nbytes: int) -> Iterator[Step]:
+def ring(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     chunks = list(pairwise(chunk_bounds(nbytes, world)))
     right, left = (rank + 1) % world, (rank - 1) % world
     # Reduce-scatter: in step s, send chunk rank-s to the right and add the previous chunk, received from the left.
     for s in range(world - 1):
-        yield Step(right, chunks[(rank - s) % world], left, chunks[(rank - s - 1) % world], adds=True)
+        yield ScheduleStep(right, chunks[(rank - s) % world], left, chunks[(rank - s - 1) % world], adds=True)
     # All-gather: each rank now holds the sum of chunk rank+1, and the chunks circle the ring once more.
     for s in range(world - 1):
-        yield Step(right, chunks[(rank + 1 - s) % world], left, chunks[(rank - s) % world], adds=False)
+        yield ScheduleStep(right, chunks[(rank + 1 - s) % world], left, chunks[(rank - s) % world], adds=False)
 
 
-def halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
+def halving(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     return _folded(rank, world, nbytes, _halving)
 
 
-def tree(rank: int, world: int, nbytes: int) -> Iterator[Step]:
+def tree(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     """Yield the steps of recursive doubling, in which a rank swaps its whole buffer with a new partner in each step.
 
     A reduce followed by a broadcast would send fewer bytes in total but take twice as many steps, and the number of
@@ -84,7 +84,7 @@ def tree(rank: int, world: int, nbytes: int) -> Iterator[Step]:
     return _folded(rank, world, nbytes, _doubling)
 
 
-def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
+def _halving(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     """Yield the steps of recursive halving and doubling. ``world`` must be a power of two."""
     bounds = chunk_bounds(nbytes, world)
     # Reduce-scatter by vector halving and distance doubling. This rank still has to sum the chunks lo to hi.
@@ -93,25 +93,27 @@ def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
     while distance < world:
         middle = (lo + hi) // 2
         keeps, gives = ((middle, hi), (lo, middle)) if rank & distance else ((lo, middle), (middle, hi))
-        yield Step(rank ^ distance, _span(bounds, gives), rank ^ distance, _span(bounds, keeps), adds=True)
+        yield ScheduleStep(rank ^ distance, _span(bounds, gives), rank ^ distance, _span(bounds, keeps), adds=True)
         halves.append((distance, *gives))
         lo, hi = keeps
         distance *= 2
     # All-gather by vector doubling and distance halving, which retraces those steps.
     for distance, first, last in reversed(halves):
-        yield Step(rank ^ distance, (bounds[lo], bounds[hi]), rank ^ distance, _span(bounds, (first, last)), adds=False)
+        yield ScheduleStep(
+            rank ^ distance, (bounds[lo], bounds[hi]), rank ^ distance, _span(bounds, (first, last)), adds=False
+        )
         lo, hi = min(lo, first), max(hi, last)
 
 
-def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
+def _doubling(rank: int, world: int, nbytes: int) -> Iterator[ScheduleStep]:
     """Yield the steps of recursive doubling. ``world`` must be a power of two."""
     distance = 1
     while distance < world:
-        yield Step(rank ^ distance, (0, nbytes), rank ^ distance, (0, nbytes), adds=True)
+        yield ScheduleStep(rank ^ distance, (0, nbytes), rank ^ distance, (0, nbytes), adds=True)
         distance *= 2
 
 
-def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Step]:
+def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[ScheduleStep]:
     """Adapt the schedule ``within``, which requires a power-of-two world size, to any world size.
 
     Each extra rank sends its data to the preceding rank, skips the schedule, and then receives the result (Thakur et
@@ -121,17 +123,17 @@ def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[St
     num_aside, whole = world - size, (0, nbytes)
     paired = rank < 2 * num_aside
     if paired and rank % 2:
-        yield Step(rank - 1, whole, NO_RANK, NOTHING, adds=False)
-        yield Step(NO_RANK, NOTHING, rank - 1, whole, adds=False)
+        yield ScheduleStep(rank - 1, whole, NO_RANK, NOTHING, adds=False)
+        yield ScheduleStep(NO_RANK, NOTHING, rank - 1, whole, adds=False)
         return
     if paired:
-        yield Step(NO_RANK, NOTHING, rank + 1, whole, adds=True)
+        yield ScheduleStep(NO_RANK, NOTHING, rank + 1, whole, adds=True)
     place = rank // 2 if paired else rank - num_aside
     for step in within(place, size, nbytes):
         partner = 2 * step.to if step.to < num_aside else step.to + num_aside
         yield step._replace(to=partner, source=partner)
     if paired:
-        yield Step(rank + 1, whole, NO_RANK, NOTHING, adds=False)
+        yield ScheduleStep(rank + 1, whole, NO_RANK, NOTHING, adds=False)
 
 
 def _span(bounds: list[int], chunks: tuple[int, int]) -> Span:

@@ -38,7 +38,7 @@ Tag = Hashable
 Message = Sequence[torch.Tensor]
 
 
-class Channel:
+class TensorChannel:
     """One end of a one-way channel to ``peer``. It is the sending end if ``sends`` is True.
 
     An error in the background thread is raised by the next call that sends or waits.
@@ -159,7 +159,7 @@ class Channel:
         return None
 
 
-class NcclChannel(Channel):
+class NcclChannel(TensorChannel):
     """A channel that sends GPU tensors with torch's point-to-point operations on the default process group.
 
     The link carries only their dtypes and shapes, which the receiver needs first, and any CPU tensors. The background
@@ -228,7 +228,7 @@ class NcclChannel(Channel):
         return True
 
 
-def fail_together(channels: Sequence[Channel]) -> None:
+def fail_together(channels: Sequence[TensorChannel]) -> None:
     """Make an error on any of ``channels`` fail them all.
 
     The caller waits on one channel at a time, and would otherwise not notice an error on another until later.
@@ -242,7 +242,7 @@ def fail_together(channels: Sequence[Channel]) -> None:
         channel.on_error = fail_all
 
 
-def close_all(channels: Sequence[Channel], why: CommError) -> None:
+def close_all(channels: Sequence[TensorChannel], why: CommError) -> None:
     """Stop the channels and wait at most ``JOIN_S`` for their threads. Waiting peers raise the error ``why``."""
     for channel in channels:
         channel.stop(why)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
-from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, Span, Step, broadcast_tree, bytes_sent
+from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, ScheduleStep, Span, broadcast_tree, bytes_sent
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
@@ -109,7 +109,12 @@ class RingLink(Link):
         return choose(nbytes, self.world, self._speed).algorithm if self._collective == AUTO else self._collective
 
     def _run_schedule(
-        self, call: _CollectiveCall, steps: Iterable[Step], stream: memoryview, segments: Sequence[Segment], op: Op
+        self,
+        call: _CollectiveCall,
+        steps: Iterable[ScheduleStep],
+        stream: memoryview,
+        segments: Sequence[Segment],
+        op: Op,
     ) -> None:
         for step in steps:
             sends = {} if step.to == NO_RANK else {step.to: [stream[slice(*step.gives)]]}
@@ -206,7 +211,7 @@ class RingLink(Link):
         """
         self._check_two()
         with self._call(f"message of rank {self.rank}", [tensor], ragged=True) as call:
-            self._endpoint.look(self._peer_ids, call)
+            self._endpoint.poll(self._peer_ids, call)
             self._step(call, {1 - self.rank: [as_bytes(tensor)]}, {})
 
     def receive(self) -> Tensor:

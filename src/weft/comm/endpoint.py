@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from weft.comm import framing
-from weft.comm.framing import Head, Kind, Meta
+from weft.comm.framing import FrameKind, Head, Meta
 from weft.comm.link import DEADLINE_S, name_ranks, timeout_error
 from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, PeerLost, from_wire, to_wire
 from weft.serialization.bounded_json import decode_json
@@ -242,7 +242,7 @@ class Endpoint(ABC):
         views = [memoryview(part).cast("B") for part in payload]
         views = [view for view in views if len(view)]
         head = Head(
-            kind=Kind.DATA,
+            kind=FrameKind.DATA,
             sender=self.member,
             incarnation=self.incarnation,
             seq=seq,
@@ -322,7 +322,7 @@ class Endpoint(ABC):
                 self._silent.pop(peer, None)
             elif pinged_at is None or pinged_at < self._heard[peer]:
                 self._pinged_at[peer] = now
-                self._send(peer, self._control(Kind.PING), ())
+                self._send(peer, self._control(FrameKind.PING), ())
             elif quiet_s >= timeout_s and now - pinged_at >= ping_s and peer not in self._silent:
                 self._silent[peer] = now
                 self._events.append(Silent(peer, self._incarnation_of(peer), quiet_s))
@@ -381,7 +381,7 @@ class Endpoint(ABC):
                     posted.remove(receiving)
             raise
 
-    def look(self, peers: Collection[int], doing: object) -> None:
+    def poll(self, peers: Collection[int], doing: object) -> None:
         """Process incoming frames without blocking, and raise if one of ``peers`` is gone.
 
         A process that only sends must call this. Otherwise it would neither notice a lost peer nor drain its sockets.
@@ -399,7 +399,7 @@ class Endpoint(ABC):
             raise self._interruption
         self._progress(timeout_s)
 
-    def withdraw(self) -> None:
+    def cancel_receives(self) -> None:
         """Cancel all receives that have not started."""
         self._posted.clear()
 
@@ -430,7 +430,7 @@ class Endpoint(ABC):
     def _send_heartbeats(self, watch: Collection[int]) -> None:
         for peer in set(watch).intersection(self.peers):
             if not self._num_queued(peer):  # a heartbeat behind queued frames would add nothing
-                self._send(peer, self._control(Kind.PONG), ())
+                self._send(peer, self._control(FrameKind.PONG), ())
 
     def _raise_if_lost(self, needed: Collection[int], watch: Collection[int], doing: object) -> None:
         """Raise the error that best explains why peers in ``needed`` or ``watch`` disconnected, if any did."""
@@ -478,15 +478,15 @@ class Endpoint(ABC):
 
     # Helpers for transports
 
-    def _control(self, kind: Kind, meta: bytes = b"") -> Head:
+    def _control(self, kind: FrameKind, meta: bytes = b"") -> Head:
         return Head(kind, self.member, self.incarnation, seq=0, meta=meta, payload_bytes=0)
 
     def _goodbye(self, error: CommError | None) -> Head:
         if error is None:
-            return self._control(Kind.GOODBYE)
+            return self._control(FrameKind.GOODBYE)
         short = type(error)(error.message[:10_000], error.ranks)  # the message may contain a long traceback
         text = msgspec.json.encode(to_wire(short)).decode()
-        return self._control(Kind.GOODBYE, Meta("goodbye", tag=text).encode())
+        return self._control(FrameKind.GOODBYE, Meta("goodbye", tag=text).encode())
 
     def _claim_frame(self, peer: int, head: Head) -> Receiving | None:
         """Match an incoming data frame to a receive, start that receive and return it.
@@ -506,8 +506,8 @@ class Endpoint(ABC):
 
     def _on_heartbeat(self, peer: int, head: Head) -> None:
         """Handle a PING or PONG frame. A PING is answered with a heartbeat."""
-        if head.kind is Kind.PING and self._num_queued(peer) < MAX_QUEUED:
-            self._send(peer, self._control(Kind.PONG), ())
+        if head.kind is FrameKind.PING and self._num_queued(peer) < MAX_QUEUED:
+            self._send(peer, self._control(FrameKind.PONG), ())
 
     def _on_peer_joined(self, peer: int, incarnation: int) -> None:
         self._lost.pop(peer, None)

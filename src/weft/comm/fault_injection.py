@@ -265,7 +265,7 @@ class FaultyLink(WrappedLink):
         return call(*inputs)
 
 
-def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int]) -> None:
+def inject_faults(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int]) -> None:
     """Patch ``endpoint`` to inject the faults that target its process.
 
     A fault triggers at the first frame sent in or after its step. The callback ``step`` returns the current step.

@@ -25,7 +25,7 @@ _HEADER = struct.Struct("!4sBBxxIIIQQ")
 HEADER_BYTES = _HEADER.size
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     HELLO = 1  # first frame on every connection; identifies the sender
     DATA = 2
     PING = 3  # requests a PONG
@@ -77,7 +77,7 @@ class Head(NamedTuple):
     references to the view are dropped.
     """
 
-    kind: Kind
+    kind: FrameKind
     sender: int
     incarnation: int
     seq: int
@@ -107,16 +107,16 @@ def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
             f"The peer uses protocol version {version}, but this process uses {VERSION}. Install the same version of "
             "Weft on all hosts."
         )
-    if kind not in Kind._value2member_map_:
-        raise CommError(f"Unknown frame kind {kind}. Expected one of: {', '.join(k.name for k in Kind)}.")
+    if kind not in FrameKind._value2member_map_:
+        raise CommError(f"Unknown frame kind {kind}. Expected one of: {', '.join(k.name for k in FrameKind)}.")
     if meta_bytes > MAX_META:
         raise CommError(f"A frame declares {meta_bytes} bytes of metadata, which exceeds the limit of {MAX_META}.")
     if payload_bytes > MAX_PAYLOAD:
         raise CommError(f"A frame declares {payload_bytes} bytes of payload, which exceeds the limit of {MAX_PAYLOAD}.")
-    return Head(Kind(kind), sender, incarnation, seq, b"", payload_bytes), meta_bytes
+    return Head(FrameKind(kind), sender, incarnation, seq, b"", payload_bytes), meta_bytes
 
 
-class Reader:
+class FrameReader:
     """An incremental frame parser that lets the caller read payloads directly into their destination.
 
     Repeatedly read into ``space()`` and pass the number of bytes read to ``advance``. When ``space()`` returns None,

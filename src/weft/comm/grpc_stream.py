@@ -67,7 +67,7 @@ def _read(chunks: Iterator[bytes], limit: int) -> bytearray:
     return message
 
 
-class Call:
+class ServerStream:
     """The server's end of one site's stream."""
 
     def __init__(self, chunks: Iterator[bytes], context: Any) -> None:
@@ -86,7 +86,7 @@ class Call:
 
 @contextlib.contextmanager
 def listen(
-    host: str, port: int, identity: Identity, sites: Iterable[Party], session: Callable[[Call], Iterator[bytes]]
+    host: str, port: int, identity: Identity, sites: Iterable[Party], session: Callable[[ServerStream], Iterator[bytes]]
 ) -> Iterator[str]:
     """Accept connections from ``sites``, and yield the address.
 
@@ -94,7 +94,7 @@ def listen(
     """
 
     def handle(chunks: Iterator[bytes], context: Any) -> Iterator[bytes]:
-        with contextlib.closing(session(Call(chunks, context))) as messages:  # type: ignore[type-var]
+        with contextlib.closing(session(ServerStream(chunks, context))) as messages:  # type: ignore[type-var]
             for message in messages:
                 yield from _chunks(message)
 
@@ -117,7 +117,7 @@ def listen(
         server.stop(grace=2).wait(5)
 
 
-class Connection:
+class ClientStream:
     """A site's end of its stream. Use it as a context manager.
 
     Args:
@@ -161,7 +161,7 @@ class Connection:
         with contextlib.suppress(grpc.FutureTimeoutError, grpc.FutureCancelledError):
             self._inbox.exception(FLUSH_S)
 
-    def __enter__(self) -> Connection:
+    def __enter__(self) -> ClientStream:
         return self
 
     def __exit__(self, *exc: object) -> None:

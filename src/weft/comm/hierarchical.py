@@ -214,7 +214,7 @@ def join_hosts(
     """
     names = tuple(members) or tuple(range(sum(map(len, hosts))))
     here = next(ranks for ranks in hosts if rank in ranks)
-    inner = meet_in_memory(rank, here, store, nbytes, deadline_s, names) if len(here) > 1 else SoloLink()
+    inner = join_shared_memory(rank, here, store, nbytes, deadline_s, names) if len(here) > 1 else SoloLink()
     outer = None
     if rank == here[0] and len(hosts) > 1:
         leaders = [ranks[0] for ranks in hosts]
@@ -223,7 +223,7 @@ def join_hosts(
     return HierarchicalLink(inner, outer, hosts, rank, deadline_s)
 
 
-def meet_in_memory(
+def join_shared_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
     """Create the shared-memory link of one host. The leader creates a file, which the others open through /proc."""
@@ -235,7 +235,7 @@ def meet_in_memory(
         region = Region.create(len(here), nbytes, fd)
         store.set(key, f"{descriptor_path(fd)} {int(region.crowded)}")
     else:
-        path, crowded = _said_by(names[here[0]], key, store, deadline_s).split()
+        path, crowded = _published_by(names[here[0]], key, store, deadline_s).split()
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         region = Region.create(len(here), nbytes, fd, crowded == "1")
     try:
@@ -277,7 +277,7 @@ def endpoint_by_store(
     from weft.comm.tcp import TcpEndpoint, listen
 
     def address_of(other: int) -> Address:
-        host, port = _said_by(other, f"address/{other}", store, deadline_s).split()
+        host, port = _published_by(other, f"address/{other}", store, deadline_s).split()
         return host, int(port)
 
     listener = listen(*(address_of(member) if incarnation else at), insecure=True)  # the session has checked that
@@ -296,7 +296,7 @@ def torch_store_by_store(rank: int, first: int, store: Store, address: str, dead
     from weft.comm.torch_distributed import connect_store
 
     if rank:
-        host, port = _said_by(first, "store", store, deadline_s).split()
+        host, port = _published_by(first, "store", store, deadline_s).split()
         return connect_store(host, int(port), prefix="weft", deadline_s=deadline_s)
     listener = listen(address, insecure=True)
     own = listener.getsockname()[1]
@@ -305,7 +305,7 @@ def torch_store_by_store(rank: int, first: int, store: Store, address: str, dead
     return hosted
 
 
-def _said_by(member: int, key: str, store: Store, deadline_s: float) -> str:
+def _published_by(member: int, key: str, store: Store, deadline_s: float) -> str:
     try:
         return store.get(key).decode()
     except RuntimeError as error:

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from weft.comm.endpoint import MAX_QUEUED, Endpoint, Lost, Sending, decode_goodbye
-from weft.comm.framing import Head, Kind
+from weft.comm.framing import FrameKind, Head
 from weft.comm.link import DEADLINE_S
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 
 
-class Baton(Protocol):
+class ComputeLock(Protocol):
     """A lock that lets only one worker thread compute at a time. A thread releases it while waiting for messages."""
 
     def acquire(self, *, timeout: float = -1) -> bool: ...
@@ -24,7 +24,7 @@ class Baton(Protocol):
 
 
 def inproc_endpoints(
-    num_members: int, *, baton: Baton | None = None, deadline_s: float = DEADLINE_S
+    num_members: int, *, baton: ComputeLock | None = None, deadline_s: float = DEADLINE_S
 ) -> list[InprocEndpoint]:
     """Return ``num_members`` fully connected endpoints, one per thread.
 
@@ -40,7 +40,7 @@ def inproc_endpoints(
 class InprocEndpoint(Endpoint):
     """An endpoint that delivers frames through in-memory queues. Create it with ``inproc_endpoints``."""
 
-    def __init__(self, member: int, baton: Baton | None, deadline_s: float) -> None:
+    def __init__(self, member: int, baton: ComputeLock | None, deadline_s: float) -> None:
         super().__init__(member, deadline_s=deadline_s)
         self._baton = baton
         self._wakeup = threading.Condition()
@@ -125,10 +125,10 @@ class InprocEndpoint(Endpoint):
         """Deliver the next frame from ``peer``. If no receive claims the frame, leave it queued and return False."""
         inbox = self._inbox[peer]
         head, payload = inbox[0]
-        if head.kind is not Kind.DATA:
+        if head.kind is not FrameKind.DATA:
             inbox.popleft()
             self._heard[peer] = time.monotonic()
-            if head.kind is Kind.GOODBYE:
+            if head.kind is FrameKind.GOODBYE:
                 self._on_peer_lost(Lost(peer, head.incarnation, "it closed its link", True, decode_goodbye(head)))
             else:
                 self._on_heartbeat(peer, head)

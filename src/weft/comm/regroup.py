@@ -73,7 +73,7 @@ class GroupLink(RingLink):
     def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         with self._exchanging():
             self._fetches = like
-            self._endpoint.look(self._peer_ids, "a check for messages")
+            self._endpoint.poll(self._peer_ids, "a check for messages")
             if wait_s and not any(receiving.done for receiving, _ in self._arriving):
                 begin = time.monotonic()
                 self._endpoint.serve(wait_s)
@@ -182,7 +182,7 @@ class _Rendezvous:
 
     def form(self) -> PeerGroup:
         endpoint = self.endpoint
-        endpoint.withdraw()
+        endpoint.cancel_receives()
         endpoint.on_unclaimed = self._on_unclaimed
         give_up = time.monotonic() + 5 * self.patience_s
         while (formed := self._formed()) is None:
@@ -214,7 +214,7 @@ class _Rendezvous:
         self.dialed = {peer: at for peer, at in self.dialed.items() if peer not in there and time.monotonic() < at}
         is_complete = (self.heard.keys() == there and not self.dialed) or time.monotonic() > self.until
         if min(self.heard) == self.endpoint.member and is_complete:
-            members = in_order(self.heard)
+            members = rank_order(self.heard)
             for peer in self.endpoint.peers:
                 self._send(peer, FORM, members)
             return PeerGroup(self.number, members)
@@ -266,7 +266,7 @@ class _Rendezvous:
                 self.dialed.setdefault(peer, time.monotonic() + CONNECT_S)
 
 
-def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
+def rank_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
     """Return the process IDs of the new group in rank order, given each process's previous group in ``heard``.
 
     Members of the largest previous group come first and keep their order. New processes come last.

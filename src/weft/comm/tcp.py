@@ -19,9 +19,9 @@ from contextlib import contextmanager, suppress
 
 from weft.comm import framing
 from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, decode_goodbye
-from weft.comm.framing import Head, Kind
+from weft.comm.framing import FrameKind, Head
 from weft.comm.link import DEADLINE_S
-from weft.comm.tcp_connection import Connection, Queued, flush, is_from, reset_on_invalid_data
+from weft.comm.tcp_connection import Queued, TcpConnection, flush, is_from, reset_on_invalid_data
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, Incompatible, PeerLost
 
@@ -123,8 +123,8 @@ class TcpEndpoint(Endpoint):
         self._members = frozenset(addresses) - {member}
         self._open_from = math.inf if open_from is None else open_from
         self._selector = selectors.DefaultSelector()
-        self._connected: dict[int, Connection] = {}
-        self._unidentified: dict[Connection, None] = {}  # in order of arrival
+        self._connected: dict[int, TcpConnection] = {}
+        self._unidentified: dict[TcpConnection, None] = {}  # in order of arrival
         self._newest: dict[int, int] = {}  # latest incarnation of each process, including lost ones
         self._closed = False
         self._glanced = 0.0
@@ -206,10 +206,10 @@ class TcpEndpoint(Endpoint):
         """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
         if len(self._unidentified) == MAX_UNIDENTIFIED:
             self._drop(next(iter(self._unidentified)), "too many unidentified connections")
-        connection = Connection(secured(sock, self._key, server_side=expected is None), expected)
+        connection = TcpConnection(secured(sock, self._key, server_side=expected is None), expected)
         self._unidentified[connection] = None
         self._selector.register(connection.sock, READ, connection)
-        self._queue(connection, self._control(Kind.HELLO), ())
+        self._queue(connection, self._control(FrameKind.HELLO), ())
 
     # Sending
 
@@ -217,7 +217,7 @@ class TcpEndpoint(Endpoint):
     def peers(self) -> tuple[int, ...]:
         return tuple(sorted(self._connected))
 
-    def _connection(self, peer: int) -> Connection:
+    def _connection(self, peer: int) -> TcpConnection:
         if peer not in self._connected:
             reason = self._lost[peer].reason if peer in self._lost else "it never connected"
             raise PeerLost(f"Process {peer} is not connected to process {self.member} ({reason}).", (peer,))
@@ -229,9 +229,9 @@ class TcpEndpoint(Endpoint):
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
         return self._queue(self._connection(peer), head, payload)
 
-    def _queue(self, connection: Connection, head: Head, payload: Sequence[memoryview]) -> Sending:
+    def _queue(self, connection: TcpConnection, head: Head, payload: Sequence[memoryview]) -> Sending:
         sending = Sending(-1 if connection.peer is None else connection.peer)
-        is_data = head.kind is Kind.DATA
+        is_data = head.kind is FrameKind.DATA
         if connection.write_failed and not is_data:
             return sending
         connection.out.append(Queued([memoryview(framing.encode_head(head)), *payload], sending, is_data))
@@ -265,7 +265,7 @@ class TcpEndpoint(Endpoint):
                         connection.read(self._take_head, self._heard)
 
     @contextmanager
-    def _serving(self, connection: Connection) -> Iterator[None]:
+    def _serving(self, connection: TcpConnection) -> Iterator[None]:
         """Drop the connection on an OSError instead of raising the error to the caller."""
         try:
             yield
@@ -275,7 +275,7 @@ class TcpEndpoint(Endpoint):
             if not connection.dropped:
                 self._update_interest(connection)
 
-    def _update_interest(self, connection: Connection) -> None:
+    def _update_interest(self, connection: TcpConnection) -> None:
         awaits_read = connection.secure is not None and connection.secure.awaits_read
         events = (0 if connection.held and not awaits_read else READ) | (
             WRITE if connection.out and not awaits_read else 0
@@ -290,7 +290,7 @@ class TcpEndpoint(Endpoint):
             self._selector.modify(connection.sock, events, connection)
         connection.interest = events
 
-    def _drop(self, connection: Connection, reason: str, left: bool = False, error: CommError | None = None) -> None:
+    def _drop(self, connection: TcpConnection, reason: str, left: bool = False, error: CommError | None = None) -> None:
         if connection.dropped:
             return
         connection.dropped = True
@@ -302,7 +302,7 @@ class TcpEndpoint(Endpoint):
             del self._connected[connection.peer]
             self._on_peer_lost(Lost(connection.peer, connection.incarnation, reason, left, error))
 
-    def _write(self, connection: Connection) -> None:
+    def _write(self, connection: TcpConnection) -> None:
         try:
             connection.write()
         except OSError:
@@ -315,17 +315,17 @@ class TcpEndpoint(Endpoint):
                     pass
             raise
 
-    def _take_head(self, connection: Connection, head: Head) -> bool:
+    def _take_head(self, connection: TcpConnection, head: Head) -> bool:
         """Handle a frame's header. Return False if no receive claims its payload yet."""
         peer = connection.peer
-        if head.kind is Kind.DATA and peer is not None and is_from(head, connection):
+        if head.kind is FrameKind.DATA and peer is not None and is_from(head, connection):
             receiving = self._receiving(peer, head)
             if receiving is None:
                 return False
             connection.filling = receiving
             connection.reader.place(receiving.views, receiving.filled)
             return True
-        if head.kind is Kind.DATA and peer is not None:
+        if head.kind is FrameKind.DATA and peer is not None:
             raise ConnectionResetError(
                 f"a frame from process {head.sender}, incarnation {head.incarnation}, arrived on the connection of "
                 f"process {peer}, incarnation {connection.incarnation}"
@@ -335,9 +335,9 @@ class TcpEndpoint(Endpoint):
         connection.reader.place(())
         if peer is None:
             self._handshake(connection, head)
-        elif head.kind in (Kind.PING, Kind.PONG):
+        elif head.kind in (FrameKind.PING, FrameKind.PONG):
             self._on_heartbeat(peer, head)
-        elif head.kind is Kind.GOODBYE:
+        elif head.kind is FrameKind.GOODBYE:
             with reset_on_invalid_data():
                 error = decode_goodbye(head)
             self._drop(connection, "it closed its link", left=True, error=error)
@@ -358,11 +358,11 @@ class TcpEndpoint(Endpoint):
                 raise
             raise ConnectionResetError(f"its frame was rejected: {refusal}") from refusal
 
-    def _handshake(self, connection: Connection, hello: Head) -> None:
+    def _handshake(self, connection: TcpConnection, hello: Head) -> None:
         """Complete the handshake of a new connection. Reject unknown peers and processes that have been replaced."""
         peer = hello.sender
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)
-        if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):
+        if hello.kind is not FrameKind.HELLO or not known or connection.expected not in (None, peer):
             raise ConnectionResetError(
                 f"expected a handshake from a known peer, but got a {hello.kind.name} frame that claims to be from "
                 f"process {peer}"

@@ -14,7 +14,7 @@ from fcntl import ioctl
 from itertools import islice
 
 from weft.comm.endpoint import Receiving, Sending
-from weft.comm.framing import Head, Reader
+from weft.comm.framing import FrameReader, Head
 from weft.comm.tls import SecureSocket, Stream
 from weft.errors import CommError
 
@@ -42,7 +42,7 @@ class Queued:
             num_bytes -= len(first)
 
 
-class Connection:
+class TcpConnection:
     """A socket to one peer, with its pending sends and receives. ``peer`` is None until the peer identifies itself."""
 
     def __init__(self, sock: Stream, expected: int | None) -> None:
@@ -52,7 +52,7 @@ class Connection:
         self.expected = expected  # the peer that we dialed, if any
         self.peer: int | None = None
         self.incarnation = 0
-        self.reader = Reader()
+        self.reader = FrameReader()
         self.filling: Receiving | None = None
         self.out: deque[Queued] = deque()
         self.held = False  # reading is paused until a receive claims the current header
@@ -90,7 +90,7 @@ class Connection:
                 self.out.popleft()
                 queued.sending.done = True
 
-    def read(self, take_head: Callable[[Connection, Head], bool], heard: dict[int, float]) -> bool:
+    def read(self, take_head: Callable[[TcpConnection, Head], bool], heard: dict[int, float]) -> bool:
         """Read until a frame ends, the data runs out or TURN_BYTES are read. Return True if a frame ended.
 
         ``take_head`` handles each header, and returns False if no receive claims the payload yet. ``heard`` is updated
@@ -149,7 +149,7 @@ def _up_to(views: Iterable[memoryview], num_bytes: int) -> list[memoryview]:
     return batch
 
 
-def flush(connections: set[Connection], deadline_s: float) -> None:
+def flush(connections: set[TcpConnection], deadline_s: float) -> None:
     """Wait until the peers have acknowledged all queued data, giving up on a timeout or when progress stops.
 
     Incoming data is read and discarded, because closing a socket with unread input also drops its unsent output.
@@ -186,7 +186,7 @@ def undelivered(sock: Stream) -> int:
         return 0
 
 
-def is_from(head: Head, connection: Connection) -> bool:
+def is_from(head: Head, connection: TcpConnection) -> bool:
     return head.sender == connection.peer and head.incarnation == connection.incarnation
 
 

@@ -46,7 +46,7 @@ class Clock(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     error_s: float = 0.0
 
 
-class Header(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TraceHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The first line of each trace file. Every later line is a list of (name, begin, end, step)."""
 
     role: str
@@ -146,7 +146,9 @@ class Spans:
         self._number, self._written = self._number + 1, 0
         self._folder.mkdir(exist_ok=True)
         self._file = self._path(self._number).open("xb", buffering=0)
-        header = Header(role=self._role, member=self._member, pid=os.getpid(), segment=self._number, clock=self._clock)
+        header = TraceHeader(
+            role=self._role, member=self._member, pid=os.getpid(), segment=self._number, clock=self._clock
+        )
         self._file.write(self._encode(header) + b"\n")
         if self._number >= 3:
             self._path(self._number - 2).unlink(missing_ok=True)

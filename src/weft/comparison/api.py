@@ -18,7 +18,7 @@ from weft.comparison.results import Comparison
 from weft.comparison.script_trials import BUDGETS, DEFAULT_PATTERNS, ScriptTrials
 from weft.comparison.shaped_network import ShapedNetwork, trial_environment
 from weft.comparison.task_trials import TaskTrials
-from weft.comparison.trials import Request, Watcher
+from weft.comparison.trials import ComparisonRequest, Watcher
 from weft.config import COMPARISON_SETTINGS
 from weft.driver import Interrupts
 from weft.driver.task_digest import code_of
@@ -147,7 +147,7 @@ def compare(
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
     entries += [Entry(BASELINE, "allreduce", {})] * (baseline and workers > 1)
-    asked = Request(
+    asked = ComparisonRequest(
         name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default
     )
     trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher or Watcher(), interrupts)

@@ -8,7 +8,7 @@ from typing import Self
 from weft.driver import Interrupts
 from weft.errors import Interrupted
 from weft.events import Event
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.report.measurement import training_seconds
 
 CALIBRATION, MAX_CALIBRATION = 0.05, 0.2  # the usual and the longest calibration run, as fractions of the budget
@@ -23,7 +23,7 @@ def misses_budget(took: float, seconds: float) -> bool:
     return abs(took - seconds) > TOLERANCE * seconds
 
 
-class Calibration(Silent):
+class Calibration(SilentObserver):
     """An observer that measures a run's throughput, and kills the run once the measurement is complete.
 
     The measurement includes a synchronization, which happens every ``period`` steps, unless that would take too long.

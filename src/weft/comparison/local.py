@@ -14,7 +14,7 @@ from weft.config import Config
 from weft.driver import Interrupts, RunResult, make_config, start
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.machine.resource_limits import usable_cores
-from weft.report.exporters import Observer, Silent
+from weft.report.exporters import Observer, SilentObserver
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -47,7 +47,7 @@ class ThisMachine:
         return max(threads, min(threads * self.on_one_host, int(usable_cores())))
 
     def plan(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Prepared:
-        found = prepare(self._config(pattern, options, settings), self.session, Silent(), None)
+        found = prepare(self._config(pattern, options, settings), self.session, SilentObserver(), None)
         self.session.is_task_checked |= found.pattern.workload.splits_batches(found.config.workers)
         return found
 

@@ -17,15 +17,14 @@ from weft.comparison.goal import goal_from_target
 from weft.comparison.local import OnHosts, ThisMachine
 from weft.comparison.shaped_network import PacedSockets, ShapedNetwork
 from weft.comparison.time_limit import TimeLimit, was_stopped
-from weft.comparison.trials import Request, Trials, Watcher
+from weft.comparison.trials import ComparisonRequest, Trials, Watcher
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.errors import ConfigError, MemberFailed
-from weft.events import Event, read_events
+from weft.events import Event, number, read_events
 from weft.machine.resource_limits import usable_cores
 from weft.report.formatting import format_seconds
 from weft.report.measurement import Trial, training_seconds
-from weft.report.summary import number
 from weft.scripts import spec
 from weft.scripts.launcher import check_script
 from weft.scripts.metrics import VALIDATION, direction_of, main_metric, parse_metric, words_of
@@ -46,7 +45,7 @@ class ScriptTrials(Trials):
     is_script = True
 
     def __init__(
-        self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
+        self, asked: ComparisonRequest, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
         super().__init__(asked, place.network, place.hosts, folder, watcher, interrupts)
         settings, options = asked.settings, asked.task_options
@@ -79,11 +78,11 @@ class ScriptTrials(Trials):
             self.session = stack.enter_context(open_session(self.script, self.hosts))
             if isinstance(self.place, ShapedNetwork):
                 made = stack.enter_context(virtual_hosts.hosts(self.asked.workers, self.place.rate))
-                self.session.use_namespaces([host.standing for host in made])
+                self.session.use_namespaces([host.namespace for host in made])
             yield
 
     def _spec(self, entry: Entry) -> spec.ScriptSpec:
-        request = spec.Request(pattern=entry.pattern, options=entry.options)
+        request = spec.ScriptRequest(pattern=entry.pattern, options=entry.options)
         request = msgspec.structs.replace(request, deadline_s=self.asked.settings.get("deadline_s"))
         if entry.text != BASELINE:
             return msgspec.structs.replace(self.script.with_workers(self.asked.workers), request=request)

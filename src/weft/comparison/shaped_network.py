@@ -80,7 +80,7 @@ class ShapedNetwork(ThisMachine):
             super().__enter__()
             stack.callback(super().__exit__)
             assert isinstance(self.session, AgentSession)
-            self.session.use_namespaces([host.standing for host in made])
+            self.session.use_namespaces([host.namespace for host in made])
             self._hosts = stack.pop_all()
         return self
 

@@ -36,7 +36,7 @@ MEMORY = " Step memory is the peak of a step in one worker, without Python and t
 STOPPED = " (stopped early)"
 
 
-class Live(Watcher):
+class ComparisonDisplay(Watcher):
     """Live progress of a comparison. If the output is not a terminal, only the finished runs are printed."""
 
     def __init__(self, console: Console) -> None:
@@ -44,7 +44,7 @@ class Live(Watcher):
         self.status = Status("Planning each pattern", console=console)
         self.doing = self.left = ""
 
-    def __enter__(self) -> Live:
+    def __enter__(self) -> ComparisonDisplay:
         self.status.start()
         return self
 

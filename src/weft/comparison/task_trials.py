@@ -16,7 +16,7 @@ from weft.comparison.length import CALIBRATION, Calibration, misses_budget, step
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Prediction, Row
 from weft.comparison.time_limit import TimeLimit, was_stopped
-from weft.comparison.trials import Request, Trials, Watcher
+from weft.comparison.trials import ComparisonRequest, Trials, Watcher
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
@@ -26,7 +26,7 @@ from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, Trial, trial_of
-from weft.report.progress import Progress
+from weft.report.progress import ProgressObserver
 from weft.utils.shell_commands import assignments, weft_command
 
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
@@ -38,7 +38,7 @@ FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on th
 
 class TaskTrials(Trials):
     def __init__(
-        self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
+        self, asked: ComparisonRequest, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
         super().__init__(asked, place.network, place.hosts, folder, watcher, interrupts)
         self.place = place
@@ -133,7 +133,7 @@ class TaskTrials(Trials):
         """Time a short run and delete its run folder."""
         path, arguments = self.folder / "trying", self._arguments(entry, epochs=None, steps=steps, save_every=0)
         try:
-            (place or self.place).run(entry.pattern, *arguments, path, Progress(), self.interrupts)
+            (place or self.place).run(entry.pattern, *arguments, path, ProgressObserver(), self.interrupts)
             return trial_of(RunFolder.open(path))
         finally:
             shutil.rmtree(path, ignore_errors=True)

@@ -13,7 +13,7 @@ from weft.driver import Interrupts
 from weft.errors import Interrupted
 from weft.events import Event, read_events
 from weft.report.measurement import Goal, Trial, TrialReader
-from weft.report.progress import Progress
+from weft.report.progress import ProgressObserver
 
 
 def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
@@ -45,7 +45,7 @@ def was_stopped(
     return bool(reader.evals and reader.workers) and should_stop(reader.trial())
 
 
-class TimeLimit(Progress):
+class TimeLimit(ProgressObserver):
     """An observer that stops a run as Ctrl-C would, at the first evaluation for which ``should_stop`` is True."""
 
     def __init__(

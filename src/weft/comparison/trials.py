@@ -58,7 +58,7 @@ class Watcher:
 
 
 @dataclass(frozen=True)
-class Request:
+class ComparisonRequest:
     """The validated arguments of a comparison.
 
     Attributes:
@@ -87,7 +87,7 @@ class Trials(ABC):
     is_script = False
 
     def __init__(
-        self, asked: Request, network: str, hosts: str, folder: Path, watcher: Watcher, interrupts: Interrupts
+        self, asked: ComparisonRequest, network: str, hosts: str, folder: Path, watcher: Watcher, interrupts: Interrupts
     ) -> None:
         self.asked, self.folder, self.watcher, self.interrupts = asked, folder, watcher, interrupts
         self.network, self.hosts = network, hosts

@@ -19,7 +19,7 @@ MAX_FIXED = 0.5  # upper bound on a / t; see `estimate_fixed_costs`
 MIN_SIZE_CHANGE = 0.25  # minimum relative change in n that is used to estimate a
 
 
-class Decision(NamedTuple):
+class Rebalancing(NamedTuple):
     shares: tuple[int, ...]  # local batch size of each rank, from the next step on
     reason: str
 
@@ -77,7 +77,7 @@ def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[
 
 def decide(
     shares: Sequence[int], older: Sequence[float], newer: Sequence[float], fixed: Sequence[float], least: int = 1
-) -> Decision | None:
+) -> Rebalancing | None:
     """Propose new local batch sizes, or return None if they would not speed up the slowest worker enough.
 
     The proposal is based on the mean of two measurement windows. To filter out noise, it must reduce the predicted step
@@ -95,7 +95,7 @@ def decide(
     proposed = best_batch_sizes(both, sum(shares), least)
     if any(seen.slowest_s(proposed) > (1 - GAIN) * seen.slowest_s(shares) for seen in each):
         return None
-    return Decision(proposed, _reason(shares, proposed, seconds, both.slowest_s(shares), both.slowest_s(proposed)))
+    return Rebalancing(proposed, _reason(shares, proposed, seconds, both.slowest_s(shares), both.slowest_s(proposed)))
 
 
 def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], now_s: float, then_s: float) -> str:
@@ -149,8 +149,8 @@ class Balancer:
         self._window: list[Sequence[float]] = []  # one row per step, with the seconds of each rank
         self._warm = False  # the first step with new shapes is slow, so it is ignored
 
-    def observe(self, seconds: Sequence[float]) -> Decision | None:
-        """Record how many seconds each rank took for one step. Return a ``Decision`` if the batch sizes change."""
+    def observe(self, seconds: Sequence[float]) -> Rebalancing | None:
+        """Record how many seconds each rank took for one step. Return a ``Rebalancing`` if the batch sizes change."""
         if not self._warm:
             self._warm = True
             return None

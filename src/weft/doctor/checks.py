@@ -25,9 +25,9 @@ from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config, TaskRef
 from weft.doctor.findings import Driver, Finding, count, judge_driver, judge_shared_memory
 from weft.driver import Interrupts, make_config, start
-from weft.driver.planning.equivalence_plan import GPU_TOLERANCES, TOLERANCES
 from weft.errors import ConfigError, Incompatible, Interrupted, WeftError
 from weft.patterns.registry import PATTERNS
+from weft.patterns.tolerances import TOLERANCES
 from weft.report.exporters import Observer
 from weft.utils.safe_text import sanitize
 
@@ -211,7 +211,7 @@ class Examiner(Observer):
 
         def gpu(index: int) -> Finding:
             reply = self.probe("gpu", index=index)
-            if reply["difference"] <= GPU_TOLERANCES["float32"]:
+            if reply["difference"] <= TOLERANCES["gpu"]["float32"]:
                 return Finding("ok", reply["text"])
             return Finding("failed", f"{reply['text']}; its result differs from the CPU's by {reply['difference']:.1e}")
 
@@ -296,7 +296,7 @@ class Examiner(Observer):
                 self.close()  # stop all writers before the folder is removed
                 raise
         who = count(workers, "worker")
-        if difference <= TOLERANCES["float64"]:
+        if difference <= TOLERANCES["cpu"]["float64"]:
             return Finding("ok", f"{who}: same as one process ({difference:.0e})")
         how = f"differs from one process by {difference:.1e}" if math.isfinite(difference) else "is not finite"
         return Finding("failed", f"{who}: the result {how}")

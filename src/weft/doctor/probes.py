@@ -29,7 +29,7 @@ VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "
 NUMEL = 1 << 20  # large enough for NCCL to use the same protocols as for gradients
 
 
-def versions(seat: ProcessHandle) -> None:
+def versions(handle: ProcessHandle) -> None:
     parts = [
         f"Weft {__version__}, torch {torch.__version__}, Python {platform.python_version()}",
         f"{platform.system()} {platform.release()} {platform.machine()}",
@@ -39,10 +39,10 @@ def versions(seat: ProcessHandle) -> None:
     if has_nccl() and torch.version.cuda:
         parts.insert(1, f"CUDA {torch.version.cuda}, NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
     shm_bytes = shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
-    seat.send({"text": "; ".join(parts), "has_nccl": has_nccl(), "why_no_shm": supported(), "shm_bytes": shm_bytes})
+    handle.send({"text": "; ".join(parts), "has_nccl": has_nccl(), "why_no_shm": supported(), "shm_bytes": shm_bytes})
 
 
-def driver(seat: ProcessHandle) -> None:
+def driver(handle: ProcessHandle) -> None:
     """Ask the driver's libraries directly, because torch reports a driver that it cannot use as no GPU at all."""
     cuda, gpus, version, error = ctypes.c_int(), ctypes.c_uint(), ctypes.create_string_buffer(80), ""
     with contextlib.suppress(OSError, AttributeError):
@@ -68,13 +68,13 @@ def driver(seat: ProcessHandle) -> None:
         error=error,
         other=accelerator.type if accelerator is not None and accelerator.type != "cuda" else "",
     )
-    seat.send(msgspec.to_builtins(found))
+    handle.send(msgspec.to_builtins(found))
 
 
 @full_precision()
-def gpu(seat: ProcessHandle) -> None:
+def gpu(handle: ProcessHandle) -> None:
     """Compute a gradient with cuDNN and cuBLAS on one GPU, and compare it with the CPU's."""
-    torch.cuda.set_device(device := torch.device("cuda", seat.spec.payload["index"]))
+    torch.cuda.set_device(device := torch.device("cuda", handle.spec.payload["index"]))
     (free, total), about = torch.cuda.mem_get_info(), torch.cuda.get_device_properties(device)
     torch.manual_seed(0)
     images, kernels = torch.randn(8, 4, 16, 16), torch.randn(8, 4, 3, 3)
@@ -85,16 +85,16 @@ def gpu(seat: ProcessHandle) -> None:
 
     found, expected = gradient(images.to(device), kernels.to(device)), gradient(images.double(), kernels.double())
     text = f"{about.name} (sm_{about.major}{about.minor}), {format_bytes(free)} of {format_bytes(total)} free"
-    seat.send({"text": text, "difference": float((found - expected).norm() / expected.norm())})
+    handle.send({"text": text, "difference": float((found - expected).norm() / expected.norm())})
 
 
-def collectives(seat: ProcessHandle) -> None:
+def collectives(handle: ProcessHandle) -> None:
     """Run an all-reduce, an all-gather and a broadcast. Raise CommError if a result is wrong."""
-    rank, device = seat.spec.member, torch.device(seat.spec.payload["devices"][seat.spec.member])
+    rank, device = handle.spec.member, torch.device(handle.spec.payload["devices"][handle.spec.member])
     if device.type == "cuda":
         torch.cuda.set_device(device)
     ramp = torch.arange(NUMEL, dtype=torch.float64, device=device)
-    with contextlib.closing(seat.link()) as link:
+    with contextlib.closing(handle.link()) as link:
         ranks = range(link.world)
         link.all_reduce([total := ramp + rank])
         gathered = link.all_gather(ramp[:1000] + rank)

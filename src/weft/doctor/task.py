@@ -60,9 +60,9 @@ class SelfTest(Task):
         return torch.optim.SGD(params, lr=0.1 / self.workers)
 
 
-def compare(seat: ProcessHandle) -> None:
+def compare(handle: ProcessHandle) -> None:
     """Report how far a run's final parameters are from those of a plain loop, relative to how far they moved."""
-    task = SelfTest(seat.spec.payload["workers"])
+    task = SelfTest(handle.spec.payload["workers"])
     model, batch = task.model(), task.data()[0].tensors
     params = dict(model.named_parameters())
     optimizer, initial = task.optimizer(Parameters(params)), parameters_to_vector(params.values()).detach()
@@ -70,6 +70,6 @@ def compare(seat: ProcessHandle) -> None:
         optimizer.zero_grad()
         task.loss(model, batch).backward()
         optimizer.step()
-    trained, expected = final_parameters(seat.spec.payload["folder"]), parameters_to_vector(params.values()).detach()
+    trained, expected = final_parameters(handle.spec.payload["folder"]), parameters_to_vector(params.values()).detach()
     found = parameters_to_vector(trained[name] for name in params)
-    seat.send({"difference": float((found - expected).norm() / (expected - initial).norm())})
+    handle.send({"difference": float((found - expected).norm() / (expected - initial).norm())})

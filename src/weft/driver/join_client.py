@@ -23,7 +23,7 @@ from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.request import make_task_ref
 from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
-from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Seat
+from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Reservation
 from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
 from weft.report.lines import LineBuffer
@@ -91,16 +91,16 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
-    signpost = JoinRedirector(join_at, key, say)
-    with contextlib.closing(signpost), pick_cluster("local").open(PRELOAD) as session, interrupts:
+    redirector = JoinRedirector(join_at, key, say)
+    with contextlib.closing(redirector), pick_cluster("local").open(PRELOAD) as session, interrupts:
         try:
             interrupts.training = True
             while True:
-                visit = JoinAttempt(session, address, task, threads, say, interrupts, key)
-                if (stay := visit.run(signpost)) is not None:
+                attempt = JoinAttempt(session, address, task, threads, say, interrupts, key)
+                if (stay := attempt.run(redirector)) is not None:
                     return stay
-                address = visit.address  # reconnect to the run directly, because the redirecting peer may have left
-                signpost.answer()
+                address = attempt.address  # reconnect to the run directly, because the redirecting peer may have left
+                redirector.answer()
                 time.sleep(RETRY_S)
         finally:
             interrupts.training = False
@@ -115,7 +115,7 @@ class JoinRedirector:
     def __init__(self, join_at: str, key: str, say: Callable[[str], None]) -> None:
         self.at = join_address(join_at) if join_at else None
         self.key, self.say = key, say
-        self.entrance: JoinListener | None = None
+        self.listener: JoinListener | None = None
         self.run_address = ""
 
     def open(self, to_run: Pipe, place: Admission) -> None:
@@ -129,20 +129,20 @@ class JoinRedirector:
                 "--join-at is supported only when joining a gossip run, where new workers can join through any peer. "
                 f"This run uses the pattern {config.pattern!r}. Remove --join-at."
             )
-        if has_peers and self.entrance is None:
+        if has_peers and self.listener is None:
             self.run_address = address_text(*to_run.sock.getpeername()[:2])
-            self.entrance = JoinListener(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
-            self.say(f"Others can also join through this machine: {join_command(self.entrance.address, self.key)}")
+            self.listener = JoinListener(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
+            self.say(f"Others can also join through this machine: {join_command(self.listener.address, self.key)}")
 
     def answer(self) -> None:
         """Redirect all pending requests without blocking."""
-        if self.entrance is not None:
-            for pipe, _ in self.entrance.poll():
+        if self.listener is not None:
+            for pipe, _ in self.listener.poll():
                 reply_and_close(pipe, Redirect(self.run_address))
 
     def close(self) -> None:
-        if self.entrance is not None:
-            self.entrance.close()
+        if self.listener is not None:
+            self.listener.close()
 
 
 class JoinAttempt:
@@ -164,7 +164,7 @@ class JoinAttempt:
         self.lines = LineBuffer()  # buffers the worker's output
         self.over: EndNotice | None = None
 
-    def run(self, signpost: JoinRedirector, redirected: bool = False) -> Stay | None:
+    def run(self, redirector: JoinRedirector, redirected: bool = False) -> Stay | None:
         """Join the run and train. Return None if the caller should try again, for example because the run restarts."""
         pipe = self.connect()
         with contextlib.closing(pipe):
@@ -174,9 +174,9 @@ class JoinAttempt:
                     return None
                 raise ConfigError(f"Cannot join the run at {self.address}: {answer.why}")
             if isinstance(answer, Admission):
-                return self.stay(pipe, answer, signpost)
-            if isinstance(answer, Seat):
-                return self.hold(pipe, answer, signpost)
+                return self.stay(pipe, answer, redirector)
+            if isinstance(answer, Reservation):
+                return self.hold(pipe, answer, redirector)
         if redirected:
             raise CommError(
                 f"The request to join was redirected to {self.address}, but that address belongs to another peer "
@@ -184,7 +184,7 @@ class JoinAttempt:
             )
         self.say(f"{self.address} is a peer of the run at {answer.address}.")
         self.address = answer.address
-        return self.run(signpost, redirected=True)
+        return self.run(redirector, redirected=True)
 
     def connect(self) -> Pipe:
         host, port = join_address(self.address)
@@ -200,20 +200,20 @@ class JoinAttempt:
                 "workers, and prints its address, only if it is started with: weft run ... --max-workers N"
             ) from error
 
-    def ask(self, pipe: Pipe) -> Admission | Seat | Refusal | Redirect:
+    def ask(self, pipe: Pipe) -> Admission | Reservation | Refusal | Redirect:
         name = "" if self.task is None else type(self.task).__name__
         try:
             pipe.send(msgspec.to_builtins(Hello(__version__, platform.node(), name)))
             until = time.monotonic() + CONNECT_S
             while (left := until - time.monotonic()) > 0 and pipe.ready(left):
-                for said in pipe.read():
-                    if "refused" in said:
-                        return msgspec.convert(said["refused"], Refusal)
-                    if "seat" in said:
-                        return msgspec.convert(said["seat"], Seat)
-                    if "redirect" in said:
-                        return msgspec.convert(said["redirect"], Redirect)
-                    return msgspec.convert(said["place"], Admission, strict=False)
+                for message in pipe.read():
+                    if "refused" in message:
+                        return msgspec.convert(message["refused"], Refusal)
+                    if "seat" in message:
+                        return msgspec.convert(message["seat"], Reservation)
+                    if "redirect" in message:
+                        return msgspec.convert(message["redirect"], Redirect)
+                    return msgspec.convert(message["place"], Admission, strict=False)
         except (Closed, KeyError, TypeError, msgspec.ValidationError) as error:
             detail = f" ({error})" if str(error) else ""
             key = "a different key file" if self.key else "a key file (--key)"
@@ -223,26 +223,29 @@ class JoinAttempt:
             ) from error
         raise CommError(f"The server at {self.address} did not respond within {CONNECT_S:g} s.")
 
-    def hold(self, pipe: Pipe, seat: Seat, signpost: JoinRedirector) -> Stay:
+    def hold(self, pipe: Pipe, reservation: Reservation, redirector: JoinRedirector) -> Stay:
         """Stay connected while the launcher of a synchronous run starts and supervises the additional worker."""
-        if self.threads is not None or signpost.at is not None:
+        if self.threads is not None or redirector.at is not None:
             raise Incompatible(
                 "This run starts the new worker itself, with its own settings. Remove --threads and --join-at."
             )
-        self.say(f"Joined {seat.name} as worker {seat.member}. The run's launcher starts it. Press Ctrl-C to leave.")
+        self.say(
+            f"Joined {reservation.name} as worker {reservation.member}. The run's launcher starts it. "
+            "Press Ctrl-C to leave."
+        )
         while self.over is None and not self.interrupts.count:
             pipe.ready(RETRY_S)
-            self.hear(pipe)
+            self.read_end_notice(pipe)
         if self.over is not None and self.over.failed:
             raise CommError(f"The run has failed or is no longer reachable: {self.over.why}")
-        return Stay(seat.member, seat.name, ended=self.over is not None)
+        return Stay(reservation.member, reservation.name, ended=self.over is not None)
 
-    def stay(self, pipe: Pipe, place: Admission, signpost: JoinRedirector) -> Stay | None:
+    def stay(self, pipe: Pipe, place: Admission, redirector: JoinRedirector) -> Stay | None:
         config = self.own(place.job.config)
         job = msgspec.structs.replace(place.job, config=config)
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
         self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
-        signpost.open(pipe, place)
+        redirector.open(pipe, place)
         around = place.job.surroundings
         if self.task is not None:  # a local task instance resolves paths against this working directory
             around = msgspec.structs.replace(around, folder="")
@@ -265,8 +268,8 @@ class JoinAttempt:
                 case Stopping():
                     self.say("Leaving after the current local batch. Press Ctrl-C again to leave immediately.")
                 case Polled():
-                    self.hear(pipe)
-                    signpost.answer()
+                    self.read_end_notice(pipe)
+                    redirector.answer()
                     if self.over is not None or monitor.is_stopping:
                         monitor.kill_after(config.deadline_s + STOP_S)
 
@@ -297,12 +300,12 @@ class JoinAttempt:
             changed["threads"] = self.threads
         return msgspec.structs.replace(config, **changed)
 
-    def hear(self, pipe: Pipe) -> None:
+    def read_end_notice(self, pipe: Pipe) -> None:
         if self.over is not None or not pipe.ready(0):
             return
         try:
-            for said in pipe.read():
-                self.over = msgspec.convert(said["over"], EndNotice)
+            for message in pipe.read():
+                self.over = msgspec.convert(message["over"], EndNotice)
         except (Closed, KeyError, TypeError, msgspec.ValidationError):
             self.over = EndNotice("the connection was closed", failed=True)
         if self.over is not None:
@@ -316,7 +319,7 @@ class JoinAttempt:
     def end(self, pipe: Pipe, place: Admission, exited: Exited, was_asked: bool) -> Stay | None:
         failure = failure_of(exited, place.role)
         if failure.is_secondary and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
-            self.hear(pipe)
+            self.read_end_notice(pipe)
         if self.interrupts.count > 1:
             raise Interrupted(
                 "This worker left the run immediately. The other workers will take over its unfinished work."

@@ -28,7 +28,7 @@ Tier = Literal["stable", "beta", "contrib"]
 
 
 @dataclass(frozen=True)
-class Group:
+class CommGroup:
     """A set of processes that communicate with each other.
 
     Attributes:
@@ -131,10 +131,10 @@ class Pattern(ABC):
         """Return the number of the process that reports results for the whole run."""
         return 0
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         """Return the communication groups. The first one contains all workers."""
         nbytes = sum(facts.gradient_bytes.values()) + facts.running_bytes
-        return [Group(WORLD, tuple(range(workers)), nbytes)]
+        return [CommGroup(WORLD, tuple(range(workers)), nbytes)]
 
     def check(self, facts: Facts, config: Config) -> None:
         """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from weft.comm.regroup import PeerGroup
     from weft.comm.trace_spans import Spans
     from weft.config import Config
-    from weft.data.load_balancing import Decision
+    from weft.data.load_balancing import Rebalancing
     from weft.patterns.update import Update
     from weft.task import Task
 
@@ -118,7 +118,7 @@ class StepReport:
     bytes_between: int = 0  # the part of bytes_sent used by an evaluation or a checkpoint before the step
     sent: dict[str, int] = field(default_factory=dict)  # bytes_sent by group, for a process in several groups
     messages: int = 0
-    balance: Decision | None = None  # set when the local batch sizes change
+    balance: Rebalancing | None = None  # set when the local batch sizes change
     memory: tuple[int, int] | None = None  # (peak bytes in the first steps, bytes held between steps)
     staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
 

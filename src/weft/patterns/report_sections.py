@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
-class Table:
+class ReportTable:
     columns: Sequence[str]
     rows: Sequence[Sequence[str | float]]
 
@@ -55,6 +55,6 @@ class Section:
     title: str
     text: str = ""
     charts: Sequence[Chart] = field(default_factory=tuple)
-    tables: Sequence[Table] = field(default_factory=tuple)
+    tables: Sequence[ReportTable] = field(default_factory=tuple)
     drawings: Sequence[Drawing] = field(default_factory=tuple)
     pictures: Sequence[Pictures] = field(default_factory=tuple)

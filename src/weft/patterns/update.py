@@ -19,7 +19,7 @@ class Dense:
 
 
 @dataclass(slots=True)
-class Rows:
+class SparseEntry:
     """Sparse rows of a parameter. ``values[k]`` belongs to row ``indices[k]``, and duplicate rows are summed."""
 
     indices: torch.Tensor  # (K,) int64
@@ -27,7 +27,7 @@ class Rows:
     shape: tuple[int, ...]
 
 
-Entry = Dense | Rows
+Entry = Dense | SparseEntry
 
 
 @dataclass(slots=True)

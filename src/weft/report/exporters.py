@@ -51,11 +51,11 @@ class Observer(Protocol):
         return None
 
 
-class Silent(Observer):
+class SilentObserver(Observer):
     """An Observer that shows nothing."""
 
 
-class OnlyWarnings(Silent):
+class OnlyWarnings(SilentObserver):
     """The default observer of the Python API. It issues the run's warnings as Python warnings."""
 
     def on_event(self, event: Event) -> None:

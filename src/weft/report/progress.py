@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from weft.events import Event
 from weft.plan import Plan
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 
 SEVERAL_PRIVATE_RUNS = (
     "Each run's epsilon covers only that run. Training several times on the same data spends more privacy, and so does "
@@ -14,7 +14,7 @@ SEVERAL_PRIVATE_RUNS = (
 )
 
 
-class Progress(Silent):
+class ProgressObserver(SilentObserver):
     """An observer that reports a run's progress to a callback and collects the run's warnings.
 
     Args:

@@ -9,7 +9,6 @@ import math
 from collections import Counter, defaultdict, deque
 
 from weft.events import Event
-from weft.events import number as number
 from weft.report.run_state import MemberKey, MemberTotals, RunState, discard_after
 from weft.resilience.scoreboard import none_to_nan
 

@@ -42,7 +42,7 @@ from weft.report.formatting import (
 from weft.report.lines import LineBuffer
 from weft.report.run_state import SHARES
 from weft.report.summary import RESULT_KEYS, Summary
-from weft.report.widgets import SHARE_STYLES, Curve, LabeledRows, Progress, share_bar
+from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
@@ -322,8 +322,8 @@ class LiveView:
         done = format_share(s.step / max(1, steps))
         left = self._time_left()
         rows: Rows = [
-            ("step", Progress(s.step, steps, f"{done}  {left} left" if left else done)),
-            *([("loss", Curve(s.curve.points, 2, s.loss))] if s.has_loss else []),
+            ("step", ProgressBar(s.step, steps, f"{done}  {left} left" if left else done)),
+            *([("loss", CurvePlot(s.curve.points, 2, s.loss))] if s.has_loss else []),
             *([("privacy", _spent(privacy))] if privacy else []),
         ]
         if s.evals:
@@ -435,7 +435,7 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if result.get("ended_early"):
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
     if summary.has_loss:
-        rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
+        rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]))))
     if privacy:
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     rows += _speed(result)

@@ -12,7 +12,7 @@ from weft.report.run_state import MemberTotals, RunState, discard_after
 TRAIN_LOSS_STEPS = 50
 
 
-class Totals(RunState):
+class RunTotals(RunState):
     """The state of a run whose step and losses are those of process ``lead``, which decides when the run ends."""
 
     def __init__(self, total_steps: int, lead: int = 0) -> None:
@@ -55,7 +55,7 @@ class Totals(RunState):
 
         The byte counts and per-worker timings are not restored.
         """
-        earlier = Totals(self.total_steps, self.lead)
+        earlier = RunTotals(self.total_steps, self.lead)
         for event in events:
             if event.kind != "view":  # the log does not show that a restart reinstates the first leader
                 earlier.add(event)

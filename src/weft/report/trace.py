@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from weft.comm.trace_spans import BESIDE, Clock, Header, Span
+from weft.comm.trace_spans import BESIDE, Clock, Span, TraceHeader
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
@@ -58,9 +58,9 @@ class TraceWriter:
             merge(self._spans, self._target, read_events(self._events) if self._events.exists() else ())
 
 
-def read_header(path: Path) -> Header | None:
+def read_header(path: Path) -> TraceHeader | None:
     """Return the header of a span file, or None if its writer was killed before it finished the first line."""
-    return next(read_json_lines(path, Header), None)
+    return next(read_json_lines(path, TraceHeader), None)
 
 
 def read_spans(path: Path) -> Iterator[list[Span]]:
@@ -130,7 +130,7 @@ def _joined(records: Iterable[dict[str, Any]]) -> Iterator[bytes]:
         yield (b",\n" if number else b"") + _encode(record)
 
 
-def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Iterator[dict[str, Any]]:
+def _records(sources: list[tuple[TraceHeader, Path]], events: Iterable[Event]) -> Iterator[dict[str, Any]]:
     shift = shifts(header.clock for header, _ in sources)
     zero = min(_first(path) + shift[header.clock.boot] for header, path in sources)
     who = sorted({(header.role, header.member) for header, _ in sources})

@@ -53,7 +53,7 @@ class LabeledRows:
                 shown = ""
 
 
-class Progress:
+class ProgressBar:
     """A progress bar with a step count and a caption. The bar takes up the remaining width of the line."""
 
     def __init__(self, step: int, steps: int, caption: str) -> None:
@@ -113,7 +113,7 @@ def _resample(points: Sequence[float], num: int) -> list[float]:
     return [sum(s) / len(s) for s in stretches]
 
 
-class Curve:
+class CurvePlot:
     """A small line chart, with its maximum and minimum on the left and its current value on the right."""
 
     def __init__(self, points: Sequence[float], height: int, reached: float) -> None:

@@ -37,27 +37,27 @@ MEMORY_HEADROOM = 2.0  # another candidate starts only if this multiple of one's
 BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 
 
-def measure(seat: ProcessHandle) -> None:
+def measure(handle: ProcessHandle) -> None:
     """Time the link of each pair of workers in turn, then all links at once, then each codec on all workers."""
-    order = msgspec.convert(seat.spec.payload, MeasureRequest, strict=False)
-    config, rank = order.config, seat.spec.member
+    order = msgspec.convert(handle.spec.payload, MeasureRequest, strict=False)
+    config, rank = order.config, handle.spec.member
     torch.set_num_threads(config.threads)
     device = worker_device(order.facts, rank)
     effort = link_benchmark.THOROUGH if order.thorough else link_benchmark.QUICK
     with contextlib.ExitStack() as at_end:
-        world = at_end.enter_context(open_links(seat, config, [WORLD]))[WORLD]
+        world = at_end.enter_context(open_links(handle, config, [WORLD]))[WORLD]
 
         def say(what: str) -> None:
             if rank == 0:
-                seat.send({"doing": what})
+                handle.send({"doing": what})
 
         for pair in order.pairs:
             say(f"worker {pair[0]} and worker {pair[1]}")
             if rank in pair:
-                with open_links(seat, config, [pair_name(pair)]) as links:
+                with open_links(handle, config, [pair_name(pair)]) as links:
                     found = link_benchmark.measure(links[pair_name(pair)], effort, device)
                 if rank == pair[0]:
-                    seat.send({"link": row(pair, found)})
+                    handle.send({"link": row(pair, found)})
             world.barrier()
         say(f"all {config.workers} workers at once")
         wall_s, cpu_s = time.perf_counter(), time.process_time()
@@ -69,17 +69,17 @@ def measure(seat: ProcessHandle) -> None:
             say(compress)
             ways.append(measure_codec(compress, order, world, device, link_load))
         if rank == 0:
-            seat.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
+            handle.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
 
-def time_candidates(seat: ProcessHandle) -> None:
+def time_candidates(handle: ProcessHandle) -> None:
     """Time the training steps of several candidate pipeline configurations.
 
     As many candidates as fit in memory are loaded at once. They run in turns, so that changes in the machine's speed
     affect them equally. After each turn, rank 0 decides which candidates to keep timing.
     """
-    order, begun = msgspec.convert(seat.spec.payload, Trial, strict=False), time.monotonic()
-    config, rank = order.config, seat.spec.member
+    order, begun = msgspec.convert(handle.spec.payload, Trial, strict=False), time.monotonic()
+    config, rank = order.config, handle.spec.member
     among = [with_settled(order.facts, one) for one in order.contenders]
     names = [
         {group.name: trial_group_name(k, group.name, group.aside) for group in groups_of_rank(config, facts, rank)}
@@ -87,7 +87,7 @@ def time_candidates(seat: ProcessHandle) -> None:
     ]
     with contextlib.ExitStack() as at_end:
         links = at_end.enter_context(
-            open_links(seat, config, dict.fromkeys(at for own in names for at in own.values()))
+            open_links(handle, config, dict.fromkeys(at for own in names for at in own.values()))
         )
         device = worker_device(order.facts, rank)
 
@@ -98,7 +98,7 @@ def time_candidates(seat: ProcessHandle) -> None:
 
         def say(what: dict[str, Any]) -> None:
             if rank == 0:
-                seat.send(what)
+                handle.send(what)
 
         def in_time() -> bool:
             return time.monotonic() - begun < order.seconds
@@ -106,7 +106,7 @@ def time_candidates(seat: ProcessHandle) -> None:
         for k, (facts, own) in enumerate(zip(among, names, strict=True)):
             say({"first": k})
             own_links = {name: links[at] for name, at in own.items()}
-            runs.append(at_end.enter_context(first_steps(seat, own_links, config, facts, order.total_steps)))
+            runs.append(at_end.enter_context(first_steps(handle, own_links, config, facts, order.total_steps)))
             took.append([])
             next(runs[-1])  # a warm-up step
             each = (left - room()) / len(runs)
@@ -124,22 +124,22 @@ def time_candidates(seat: ProcessHandle) -> None:
         say({"seconds": took})
 
 
-def report_gpus(seat: ProcessHandle) -> None:
+def report_gpus(handle: ProcessHandle) -> None:
     """Report the UUID of the GPU that each worker would use, by rank."""
-    config, rank = msgspec.convert(seat.spec.payload["config"], Config, strict=False), seat.spec.member
-    with open_links(seat, config, [WORLD]) as links:
-        found = all_gather_object(links[WORLD], gpu_uuid(rank, seat.spec.payload["hosts"]))
+    config, rank = msgspec.convert(handle.spec.payload["config"], Config, strict=False), handle.spec.member
+    with open_links(handle, config, [WORLD]) as links:
+        found = all_gather_object(links[WORLD], gpu_uuid(rank, handle.spec.payload["hosts"]))
     if rank == 0:
-        seat.send({"gpus": found})
+        handle.send({"gpus": found})
 
 
-def report_default_facts(seat: ProcessHandle) -> None:
+def report_default_facts(handle: ProcessHandle) -> None:
     """Send the driver the description of a default model, for a benchmark that was started without a task.
 
     The model consists of 25 MB of weight matrices and is trained with AdamW.
     """
-    config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
-    payload = seat.spec.payload
+    config = msgspec.convert(handle.spec.payload["config"], Config, strict=False)
+    payload = handle.spec.payload
     device, why = choose_device(config, None, payload["per_host"], payload["shares_gpus"])
     params = [ParamFact(f"matrix {k}", (1024, 1024), "float32", 4 << 20, True, False) for k in range(6)]
     facts = Facts(
@@ -155,7 +155,7 @@ def report_default_facts(seat: ProcessHandle) -> None:
         gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
         optimizer=OptimizerFacts(state_bytes=0, name="AdamW", momentum=(0.9, True)),
     )
-    seat.send({"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(facts)})
+    handle.send({"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(facts)})
 
 
 def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:

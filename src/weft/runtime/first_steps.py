@@ -12,7 +12,7 @@ from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
 from weft.config import Config, TaskRef
 from weft.patterns import registry
-from weft.patterns.base import Group
+from weft.patterns.base import CommGroup
 from weft.patterns.context import Context, SafePoint
 from weft.patterns.facts import Facts
 from weft.patterns.training.devices import worker_device
@@ -24,30 +24,30 @@ from weft.task import Task
 from weft.task_loading import load_task
 
 
-def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[Group]:
+def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[CommGroup]:
     """Return the communication groups that contain ``rank``."""
     pattern = registry.build(config.pattern, config.pattern_options)
     return [group for group in pattern.groups(facts, config.workers) if rank in group.members]
 
 
 @contextlib.contextmanager
-def open_links(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
+def open_links(handle: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
     """Open this process's links to the named groups, and close them on exit.
 
     Simulated network faults from ``config.faults`` are applied to the links, unless they are tied to a specific step.
     """
     lasting = permanent_faults(config)
     with contextlib.ExitStack() as at_end:
-        links: dict[str, Link] = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
+        links: dict[str, Link] = {name: at_end.enter_context(contextlib.closing(handle.link(name))) for name in names}
         if lasting:
-            rank = seat.spec.member
+            rank = handle.spec.member
             links = {name: FaultyLink(link, lasting, step=lambda: 0, rank=rank) for name, link in links.items()}
         yield links
 
 
 @contextlib.contextmanager
 def first_steps(
-    seat: ProcessHandle,
+    handle: ProcessHandle,
     links: Mapping[str, Link],
     config: Config,
     facts: Facts,
@@ -61,8 +61,8 @@ def first_steps(
     as a slow network or a slow worker.
     """
     torch.set_num_threads(config.threads)
-    pattern, rank = registry.build(config.pattern, config.pattern_options), seat.spec.member
-    role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
+    pattern, rank = registry.build(config.pattern, config.pattern_options), handle.spec.member
+    role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     task = load(config.task)
     inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)
     context = Context(

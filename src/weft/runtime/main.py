@@ -12,7 +12,7 @@ import torch
 
 from weft.clusters.base import MemberSpec, ProcessHandle, resolve
 from weft.comm.endpoint import Endpoint
-from weft.comm.fault_injection import Fault, FaultyLink, strike
+from weft.comm.fault_injection import Fault, FaultyLink, inject_faults
 from weft.comm.flight_recorder import recorder
 from weft.comm.link import WORLD, Link, SoloLink
 from weft.comm.regroup import GroupLink, PeerGroup
@@ -43,9 +43,9 @@ from weft.task import Task
 from weft.task_loading import load_task, mark_private
 
 
-def learn_facts(seat: ProcessHandle) -> None:
+def learn_facts(handle: ProcessHandle) -> None:
     """Run the preflight in a temporary process, so that errors in the task show up before any worker starts."""
-    job = msgspec.convert(seat.spec.payload, Job, strict=False)
+    job = msgspec.convert(handle.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
@@ -67,7 +67,7 @@ def learn_facts(seat: ProcessHandle) -> None:
         )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
-    seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
+    handle.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
 
 
 def pattern_of(config: Config) -> Pattern:
@@ -106,36 +106,38 @@ def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
     return msgspec.structs.replace(config, batch=config.batch or defaults.batch), why
 
 
-def find_checkpoint(seat: ProcessHandle) -> None:
+def find_checkpoint(handle: ProcessHandle) -> None:
     """Report the newest valid checkpoint, and why newer ones were skipped."""
-    found, skipped = None, []
-    for root in seat.spec.payload["roots"]:
+    found = None
+    skipped = []
+    for root in handle.spec.payload["roots"]:
         other, problems = checkpoint.newest_good(Path(root))
         skipped += problems
         found = other if found is None or (other is not None and other.step > found.step) else found
-    seat.send({"skipped": skipped})
+    handle.send({"skipped": skipped})
     if found is not None:
         pattern = saving_pattern(found.path, found.meta)
         report: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
         model = found.parts[COMMON_PART].get("model", {})
         report |= {"model": {name: tuple(getattr(value, "shape", ())) for name, value in model.items()}}
         report |= {"sampler": found.meta.get("sampler"), "world": found.world}
-        seat.send({"path": str(found.path), "step": found.step, **report})
+        handle.send({"path": str(found.path), "step": found.step, **report})
 
 
-def work(seat: ProcessHandle) -> None:
+def work(handle: ProcessHandle) -> None:
     """Run one worker or server: connect to the other processes, load any checkpoint, and train until the run ends."""
-    job = msgspec.convert(seat.spec.payload, Job, strict=False)
-    config, rank = job.config, seat.spec.member
+    job = msgspec.convert(handle.spec.payload, Job, strict=False)
+    config = job.config
+    rank = handle.spec.member
     assert job.facts is not None
     torch.set_num_threads(config.threads)
-    device = device_of(seat.spec, job)
+    device = device_of(handle.spec, job)
     task = task_of(config)
     if rank and job.facts.samples:
         require_same_data(task, job.facts.samples, rank)
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
-    role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
-    reporter = Reporter(seat, Usage(device), config.workers, pattern.leader(config.workers))
+    role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
+    reporter = Reporter(handle, Usage(device), config.workers, pattern.leader(config.workers))
     saver = Saver(job, reporter)
     resume: Resume | None = None
     if job.resume_from:
@@ -147,19 +149,19 @@ def work(seat: ProcessHandle) -> None:
     names = [g.name for g in groups if not g.frames]
     spans: Spans | None = None
     endpoint: Endpoint | None = None
-    is_late = seat.spec.incarnation > 0 or job.joins is not None
+    is_late = handle.spec.incarnation > 0 or job.joins is not None
     with contextlib.ExitStack() as at_end:
         if any(g.frames for g in groups):
-            endpoint = at_end.enter_context(closing_with_reason(seat.endpoint(), is_late))
+            endpoint = at_end.enter_context(closing_with_reason(handle.endpoint(), is_late))
             if config.faults and not pattern.capabilities.has_peer_collectives:
-                strike(endpoint, [Fault.from_dict(f) for f in config.faults], step=lambda: reporter.step + 1)
-        links = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
+                inject_faults(endpoint, [Fault.from_dict(f) for f in config.faults], step=lambda: reporter.step + 1)
+        links = {name: at_end.enter_context(contextlib.closing(handle.link(name))) for name in names}
         faults = [Fault.from_dict(f) for f in config.faults]
         if endpoint is not None and pattern.capabilities.has_peer_collectives and not is_late:
             first_group = PeerGroup(0, tuple(range(config.workers)))
             links[WORLD] = GroupLink(endpoint, first_group, config.deadline_s, config.collective)
         for name, link in links.items():
-            link.traffic.on_call = recorder(name, seat.note, step=lambda: reporter.step + 1)
+            link.traffic.on_call = recorder(name, handle.note, step=lambda: reporter.step + 1)
         if config.trace and not is_late:
             clock = measure_clock(links[WORLD], device, local_clock())
             place = Path(job.run_dir) / SPANS
@@ -175,7 +177,7 @@ def work(seat: ProcessHandle) -> None:
         def form(group: PeerGroup) -> Link:
             assert endpoint is not None
             formed: Link = GroupLink(endpoint, group, config.deadline_s, config.collective)
-            formed.traffic.on_call = recorder(WORLD, seat.note, step=lambda: reporter.step + 1)
+            formed.traffic.on_call = recorder(WORLD, handle.note, step=lambda: reporter.step + 1)
             if spans is not None:
                 formed = TracedLink(formed, spans)
             left = [fault for fault in faults if fault.step is None or fault.step > reporter.step + 1]
@@ -200,7 +202,7 @@ def work(seat: ProcessHandle) -> None:
             snapshot_due=saver.is_snapshot_due,
             pause_at=job.pause_at,
             emit=reporter.send,
-            stop_requested=seat.stop_requested,
+            stop_requested=handle.stop_requested,
             resume=resume,
             scoreboard=scoreboard_of(job, pattern, resume),
             spans=spans,
@@ -209,8 +211,8 @@ def work(seat: ProcessHandle) -> None:
                 is_joiner=job.joins is not None,
                 is_late=is_late,
                 form_link=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
-                remember=seat.keep,
-                remembered=seat.before,
+                remember=handle.keep,
+                remembered=handle.before,
             ),
         )
         with explaining_device_errors():

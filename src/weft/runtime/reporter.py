@@ -41,10 +41,15 @@ class Reporter:
     """Sends a process's events to the driver, and batches the statistics of consecutive steps into one message."""
 
     def __init__(
-        self, seat: ProcessHandle, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic
+        self,
+        handle: ProcessHandle,
+        usage: Usage,
+        world: int,
+        lead: int = 0,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.seat, self.usage, self.clock, self.step = seat, usage, clock, 0
-        self.rank, self.world, self.leads = seat.spec.member, world, seat.spec.member == lead
+        self.handle, self.usage, self.clock, self.step = handle, usage, clock, 0
+        self.rank, self.world, self.leads = handle.spec.member, world, handle.spec.member == lead
         self._flushed_s = self._sampled_s = clock()
         self._has_global_loss, self._start_step = True, 0
         self._clear()
@@ -54,8 +59,8 @@ class Reporter:
         self._reports: list[StepReport] = []
 
     def send(self, kind: str, **values: Any) -> None:
-        event = Event(kind=kind, role=self.seat.spec.role, member=self.rank, step=self.step, values=values)
-        self.seat.send({"event": msgspec.to_builtins(event)})
+        event = Event(kind=kind, role=self.handle.spec.role, member=self.rank, step=self.step, values=values)
+        self.handle.send({"event": msgspec.to_builtins(event)})
 
     def begin(self, step: int) -> None:
         self.step = self._start_step = step

@@ -15,11 +15,11 @@ from weft.scripts.attached_run import AttachedRun
 from weft.scripts.connection import connect
 from weft.scripts.ddp.interception import intercept
 from weft.scripts.ddp.run import DDPRun
-from weft.scripts.equivalence.trial import Trial
+from weft.scripts.equivalence.trial import EquivalenceTrial
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.process import Process, this_process
 from weft.scripts.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state
-from weft.scripts.spec import Request
+from weft.scripts.spec import ScriptRequest
 
 
 def attach(
@@ -59,7 +59,7 @@ def attach(
     """
     process, asked = this_process(), request_of(pattern, pattern_options, run_dir, track, deadline_s, keep)
     if isinstance(run := process.run, AttachedRun):
-        if not run.finished and asked in (Request(), process.asked):
+        if not run.finished and asked in (ScriptRequest(), process.asked):
             return run
         if process.world > 1:
             raise ConfigError(
@@ -77,7 +77,7 @@ def attach(
     on_gpu = gpu_generators(rendezvous.own_device())
     set_state(broadcast_random_state(link, on_gpu), on_gpu)
     lockstep = Lockstep(link)
-    trial = Trial(settings, lockstep, functools.partial(end_trial, process, lockstep)) if settings else None
+    trial = EquivalenceTrial(settings, lockstep, functools.partial(end_trial, process, lockstep)) if settings else None
 
     def on_prepared() -> None:
         process.send({"prepared": True})
@@ -137,10 +137,10 @@ def request_of(
     track: str | None,
     deadline_s: float | None,
     keep: int | None = None,
-) -> Request:
+) -> ScriptRequest:
     name, given = name_pattern(pattern or "allreduce", options or {}) if pattern or options else (None, {})
     folder = None if run_dir is None else str(run_dir)
-    return Request(pattern=name, options=given, run_dir=folder, track=track, keep=keep, deadline_s=deadline_s)
+    return ScriptRequest(pattern=name, options=given, run_dir=folder, track=track, keep=keep, deadline_s=deadline_s)
 
 
 def end_trial(process: Process, lockstep: Lockstep, verdict: str | WeftError) -> NoReturn:

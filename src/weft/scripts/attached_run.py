@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from weft.config import RunFolder
 from weft.errors import CheckpointError, ConfigError, DataError, DeadlineExceeded, Incompatible, UnknownName, WeftError
 from weft.scripts import checkpoints
-from weft.scripts.equivalence.trial import Trial
+from weft.scripts.equivalence.trial import EquivalenceTrial
 from weft.scripts.hints import replacement_for
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.local_batches import broadcast_batch, slice_batch
@@ -54,7 +54,7 @@ class AttachedRun:
         lockstep: Lockstep,
         recorder: Recorder,
         on_prepared: Callable[[], None],
-        trial: Trial | None,
+        trial: EquivalenceTrial | None,
     ) -> None:
         self.rank, self.is_main = rendezvous.rank, rendezvous.rank == 0
         self.device = rendezvous.own_device()

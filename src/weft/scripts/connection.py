@@ -15,10 +15,10 @@ from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.request import make_config, open_folder, request_from_environment
-from weft.scripts.spec import Request
+from weft.scripts.spec import ScriptRequest
 
 
-def connect(process: Process, asked: Request, insecure: bool, call: str) -> tuple[Rendezvous, Link, Recorder]:
+def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -> tuple[Rendezvous, Link, Recorder]:
     """Merge the settings that the script passed to ``call`` with the launcher's. All workers must call this together.
 
     Raises:
@@ -26,7 +26,11 @@ def connect(process: Process, asked: Request, insecure: bool, call: str) -> tupl
     """
     spec = process.spec
     if spec and (spec.trial or spec.outputs):  # the launcher has chosen the folder
-        asked = Request() if spec.trial else Request(pattern=asked.pattern, options=asked.options, keep=asked.keep)
+        asked = (
+            ScriptRequest()
+            if spec.trial
+            else ScriptRequest(pattern=asked.pattern, options=asked.options, keep=asked.keep)
+        )
     request = (spec.request if spec else request_from_environment(os.environ)).merged(asked, f"{call}(...)")
     rendezvous = Rendezvous(process)
     process.world = rendezvous.world

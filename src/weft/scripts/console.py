@@ -12,7 +12,7 @@ from weft.clusters.base import Printed, Streams
 from weft.driver.supervision.results import RunResult
 from weft.events import Event
 from weft.plan import Plan
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 from weft.report.summary import Summary
 from weft.scripts.metrics import main_metric
@@ -24,7 +24,7 @@ REFRESH_S = 0.25
 SAVE, RESTORE, ERASE = "\x1b7", "\x1b8", "\x1b[2K"
 
 
-class Warnings(Silent):
+class Warnings(SilentObserver):
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":
             say(f"warning: {event.values['text']}")

@@ -33,7 +33,7 @@ def periodic_exchange(replica: ScriptModel) -> PeriodicAveraging | Mixing:
     if isinstance(pattern := replica.ctx.pattern, Gossip):
         return Mixing(replica, pattern)
     assert isinstance(pattern, LocalSGD)
-    return PeriodicAveraging(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
+    return PeriodicAveraging(replica, pattern.every, pattern.outer, compress=pattern.compress)
 
 
 def checksum_of_trained(replica: ScriptModel) -> float:
@@ -125,7 +125,7 @@ class LocalTraining(Training):
         meets = self.exchange.is_global and self.exchange.is_due(self.lockstep.steps)
         if meets:
             self._before_exchange()
-        self.exchange.parameters(self.replica.step)
+        self.exchange.after_step(self.replica.step)
         if meets:
             self._mark_equal()
 
@@ -185,7 +185,7 @@ class LocalTraining(Training):
         This is needed if the script left its training loop with ``break``, which skips the averaging at the end of the
         epoch. Inside the training loop, this only warns, because the other workers may be several steps ahead.
         """
-        if self._equal_at == self.lockstep.steps or self.replica.own is not None:
+        if self._equal_at == self.lockstep.steps or self.replica.local_model is not None:
             return
         if self._has_left:
             self.lockstep.agree(Call.WHOLE)
@@ -208,7 +208,7 @@ class LocalTraining(Training):
         self.replica.buffers.begin()
         self.exchange.announce_model()
         self.exchange.load(resume)
-        if self.replica.own is not None:
+        if self.replica.local_model is not None:
             self._equal_at = -1
 
     def after_checkpoint(self) -> None:

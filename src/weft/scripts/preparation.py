@@ -13,7 +13,7 @@ from weft.config import Config
 from weft.errors import Incompatible
 from weft.patterns.facts import Facts
 from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
-from weft.scripts.equivalence.trial import Trial
+from weft.scripts.equivalence.trial import EquivalenceTrial
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
@@ -36,7 +36,7 @@ def start_training(
     lockstep: Lockstep,
     recorder: Recorder,
     sums: bool,
-    trial: Trial | None,
+    trial: EquivalenceTrial | None,
 ) -> Training:
     config = recorder.config
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)

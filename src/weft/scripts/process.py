@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from weft.errors import DeadlineExceeded, Mismatch, PeerLost, WeftError, to_wire
 from weft.scripts.hints import DECIDE_TOGETHER, hint_for, line_of_script
 from weft.scripts.patching import Patches
-from weft.scripts.spec import Request, ScriptSpec, say
+from weft.scripts.spec import ScriptRequest, ScriptSpec, say
 from weft.utils.tracebacks import is_own
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Process:
     """One process of a script.
 
     Attributes:
-        seat: The connection to `weft launch`, or None if something else started this process.
+        handle: The connection to `weft launch`, or None if something else started this process.
         spec: The settings that `weft launch` has passed.
         run: The script's run, once it has one.
         asked: The settings that the script has passed to ``weft.attach``.
@@ -47,13 +47,13 @@ class Process:
     """
 
     def __init__(self) -> None:
-        self.seat: ForkedProcessHandle | None = None
+        self.handle: ForkedProcessHandle | None = None
         self.spec: ScriptSpec | None = None
         self.run: Run | None = None
         self.patches = Patches()
         self.on_log: Callable[[dict[str, float]], None] = lambda values: None
         self.is_attaching = self.is_intercepted = False
-        self.asked, self.world, self.pid = Request(), 1, os.getpid()
+        self.asked, self.world, self.pid = ScriptRequest(), 1, os.getpid()
         self._replaced: dict[str, str | None] = {}
         self._sending = threading.RLock()
         self._print_error, sys.excepthook = sys.excepthook, self.on_error
@@ -79,9 +79,9 @@ class Process:
 
     def send(self, message: dict[str, Any]) -> None:
         """Send a message to `weft launch`, if that has started this process."""
-        if self.seat is not None:
+        if self.handle is not None:
             with self._sending:
-                self.seat.send(message)
+                self.handle.send(message)
 
     def end_first(self) -> None:
         """Register the exit hook again, so that it runs before the ``atexit`` hooks of libraries imported so far."""
@@ -93,7 +93,7 @@ class Process:
 
         Weft's own errors are shown without a traceback, and `weft launch` prints them once for all workers.
         """
-        while self.seat is not None and stack is not None and is_launcher_frame(stack):
+        while self.handle is not None and stack is not None and is_launcher_frame(stack):
             error = error.with_traceback(stack := stack.tb_next)
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
             self._print_error(kind, error, stack)
@@ -106,9 +106,9 @@ class Process:
                 wire["message"] = f"{wire['message'].removesuffix('.')}. {DECIDE_TOGETHER}"
             if line := line_of_script(traceback.extract_tb(stack)):
                 wire["message"] = f"{line}: {wire['message']}"
-            if self.seat is None:
+            if self.handle is None:
                 say(f"error: {wire['message']}")
-        elif self.seat is None:
+        elif self.handle is None:
             self._print_error(kind, error, stack)
         elif secondary := self._as_secondary(error):
             wire |= secondary
@@ -120,9 +120,9 @@ class Process:
 
     def _as_secondary(self, error: BaseException) -> dict[str, Any]:
         """Translate an error of the script's own process group, so that the launcher looks for its cause elsewhere."""
-        if self.seat is None or self.spec is None:
+        if self.handle is None or self.spec is None:
             return {}
-        others = [rank for rank in range(self.spec.workers) if rank != self.seat.spec.member]
+        others = [rank for rank in range(self.spec.workers) if rank != self.handle.spec.member]
         kinds = (kind for kind, sign in SECONDARY.items() if re.search(sign, str(error)))
         kind = next(kinds, None) if isinstance(error, RuntimeError) and others else None
         return {"kind": kind.__name__, "ranks": others} if kind else {}

@@ -54,7 +54,7 @@ class Recorder:
             self._at_end.callback(folder.remove_if_unused)
         if self.rank == 0:
             check_trackers(config)
-        if self.rank == 0 and process.seat is None:
+        if self.rank == 0 and process.handle is None:
             self._log = ScriptLog(folder, Warnings())
             self._send = self._log.on_message
 

@@ -50,11 +50,11 @@ class Rendezvous:
     """
 
     def __init__(self, process: Process) -> None:
-        self.process, seat, spec = process, process.seat, process.spec
-        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if seat is None and under_torchrun() else None
+        self.process, handle, spec = process, process.handle, process.spec
+        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if handle is None and under_torchrun() else None
         self.rank, self.world, self.local_rank = 0, 1, 0
-        if seat is not None and spec is not None:
-            self.rank, self.world = seat.spec.member, spec.workers
+        if handle is not None and spec is not None:
+            self.rank, self.world = handle.spec.member, spec.workers
             self.local_rank = next(ranks.index(self.rank) for ranks in spec.hosts if self.rank in ranks)
         elif self.place is not None:
             self.rank, self.world, self.local_rank = self.place.rank, self.place.world, self.place.local_rank
@@ -64,10 +64,10 @@ class Rendezvous:
 
     def meet(self, deadline_s: float, insecure: bool, call: str) -> None:
         """Find the other workers. ``call`` names the function that the script has called, for error messages."""
-        self.deadline_s, place, seat, spec = deadline_s, self.place, self.process.seat, self.process.spec
+        self.deadline_s, place, handle, spec = deadline_s, self.place, self.process.handle, self.process.spec
         self.insecure = insecure or (spec is not None and spec.insecure)
-        if seat is not None and spec is not None:
-            shared, link = seat.rendezvous()
+        if handle is not None and spec is not None:
+            shared, link = handle.rendezvous()
             self._store: Store = shared
             shared.deadline_s, self.address, self.key = deadline_s, link.host, link.key
             self.hosts = [[rank] for rank in range(self.world)] if spec.is_apart else spec.hosts
@@ -129,8 +129,8 @@ class Rendezvous:
         link = open_link(spec, self.rank, Prefixed(self._store, str(number)))
         if self.process.spec is not None and self.process.spec.bytes_per_s:
             link.pace(self.process.spec.bytes_per_s)
-        if self.process.seat is not None:
-            link.traffic.on_call = recorder(f"link {number}", self.process.seat.note, lambda: self.step() + 1)
+        if self.process.handle is not None:
+            link.traffic.on_call = recorder(f"link {number}", self.process.handle.note, lambda: self.step() + 1)
         return link
 
     def _choose_transport(self, device: torch.device, messages: bool) -> str:

@@ -21,7 +21,7 @@ from weft.driver import validation
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
-from weft.scripts.spec import DEADLINE_S, Request
+from weft.scripts.spec import DEADLINE_S, ScriptRequest
 from weft.settings.options import parse_assignments
 
 PATTERN, RUN_DIR = "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
@@ -50,15 +50,15 @@ IN_THE_LOOP = {
 WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it with `weft run`"
 
 
-def request_from_environment(environ: Mapping[str, str]) -> Request:
+def request_from_environment(environ: Mapping[str, str]) -> ScriptRequest:
     """Read a request from variables such as WEFT_PATTERN="localsgd every=10", for launchers such as torchrun."""
     name, *options = shlex.split(environ.get(PATTERN, "")) or [""]
-    return Request(
+    return ScriptRequest(
         pattern=name or None, options=parse_assignments(options, "pattern"), run_dir=environ.get(RUN_DIR) or None
     )
 
 
-def make_config(request: Request, command: Sequence[str], workers: int) -> Config:
+def make_config(request: ScriptRequest, command: Sequence[str], workers: int) -> Config:
     """Build and validate the config of a script's run. ``command`` is the script and its arguments."""
     request = with_saved_defaults(request)
     name = request.pattern or "allreduce"
@@ -87,7 +87,7 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
     return config
 
 
-def with_saved_defaults(request: Request) -> Request:
+def with_saved_defaults(request: ScriptRequest) -> ScriptRequest:
     """Default ``track`` and ``keep`` to the values of the existing run in the folder, if there is one."""
     if request.run_dir is None or not RunFolder.holds_run(Path(request.run_dir)):
         return request

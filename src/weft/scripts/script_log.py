@@ -15,15 +15,15 @@ from typing import Any
 import msgspec
 
 from weft.config import PLAN, RESULT, Config, RunFolder
-from weft.driver.supervision.bottleneck import RunSetup, diagnose
 from weft.driver.supervision.results import RunResult
-from weft.driver.supervision.run_log import RunLog
 from weft.errors import Interrupted, RunFolderError
 from weft.events import Event, EventLog, read_events
 from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
+from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.exporters import Observer, exported
-from weft.report.totals import Totals
+from weft.report.run_log import RunLog
+from weft.report.totals import RunTotals
 from weft.scripts.request import SUPPORTED_OPTIONS
 
 
@@ -52,7 +52,7 @@ class ScriptLog(RunLog):
     """
 
     def __init__(self, folder: RunFolder, observer: Observer) -> None:
-        super().__init__(folder, observer, Totals(0))
+        super().__init__(folder, observer, RunTotals(0))
         self.begin: Begin | None = None
         self.result: RunResult | None = None
         self._main, self._exporters = observer, contextlib.ExitStack()

@@ -94,7 +94,7 @@ class ScriptModel(PeerModel):
         # Use .data, so that averaging does not bump the version of buffers that autograd saved for another backward.
         self.running = {name: buffer.data for name, buffer in self.running.items()}
         self.buffers.begin()
-        self.total_examples = self.drawn = 1.0
+        self.total_examples = self.local_weight = 1.0
         # a placeholder, because the script's optimizers are saved separately
         self.optimizer = torch.optim.SGD([{"params": []}])
         self.optimizer_state = dict

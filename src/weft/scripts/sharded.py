@@ -235,9 +235,9 @@ class ShardedTraining(Synchronous):
         if late:
             sync_late_buffers(replica, self.link)
             self.running = RunningBuffers(replica, self.link)
-        if self.running.number:
+        if self.running.count:
             self.link.all_reduce(self.running.stage(1 / self.link.world))
-            self.running.take(1.0)
+            self.running.finish(1.0)
 
     def take_gradients_of(self, skipper: int) -> None:
         has_some = any(p.grad is not None and bool(local(p.grad).any()) for p in self.params.values())

@@ -15,7 +15,7 @@ from weft.utils.shell_commands import assignments, weft_command
 DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The requested settings of a script's run. None means unspecified."""
 
     pattern: str | None = None
@@ -25,7 +25,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     keep: int | None = None
     deadline_s: float | None = None
 
-    def merged(self, other: Request, where: str) -> Request:
+    def merged(self, other: ScriptRequest, where: str) -> ScriptRequest:
         """Combine these settings with ``other``, and raise ConfigError if they conflict.
 
         ``where`` names the source of ``other`` in the error message.
@@ -75,7 +75,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     command: list[str]
     is_module: bool = False
-    request: Request = Request()
+    request: ScriptRequest = ScriptRequest()
     workers: int = 1
     threads: int | None = None
     insecure: bool = False

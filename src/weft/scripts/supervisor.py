@@ -23,7 +23,7 @@ from weft.clusters.ssh import SshSession
 from weft.config import Config, RunFolder, TaskRef
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, log_failure
 from weft.errors import CommError, Interrupted, MemberFailed, Mismatch, WeftError, from_wire
-from weft.report.exporters import Observer, Silent
+from weft.report.exporters import Observer, SilentObserver
 from weft.resilience.failure_policy import decide
 from weft.scripts.isolation import collect_outputs
 from weft.scripts.script_log import ScriptLog
@@ -39,7 +39,7 @@ TAIL_BYTES = 3000
 class OutputSinks(NamedTuple):
     """The receivers of a script's events and output. ``show`` prints worker 0's output, or is None to hide it."""
 
-    observer: Observer = Silent()
+    observer: Observer = SilentObserver()
     show: Callable[[Printed], None] | None = None
     streams: Streams = Streams(is_merged=True)
 
@@ -119,7 +119,9 @@ def supervise_script(
         Interrupted: If the user stops the script.
     """
     folder.logs.mkdir(exist_ok=True)  # copies of a run folder often lack it
-    log, was_training, interrupts.training = ScriptLog(folder, sinks.observer), interrupts.training, True
+    log = ScriptLog(folder, sinks.observer)
+    was_training = interrupts.training
+    interrupts.training = True
     try:
         notes = run_attempts(spec, folder, session, log, sinks, interrupts)
     except BaseException as error:
@@ -169,14 +171,18 @@ def run_attempts(
 
 def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, reason: str) -> WeftError:
     """Return the error that ends the run. ``reason`` explains why the script is not restarted, and may be empty."""
-    first, hang = failed.culprit, failed.hang
-    rank, cause, shown = first.member, first.cause, first.traceback
+    first = failed.culprit
+    hang = failed.hang
+    rank = first.member
+    cause = first.cause
+    shown = first.traceback
     if (wire := attempt.monitor.exits[rank].error) is not None:
         error = from_wire(wire)
         if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
             return error  # one of Weft's own errors, which needs no traceback
     elif not first.kind:
-        cause, shown = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}", tail(folder, rank)
+        cause = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}"
+        shown = tail(folder, rank)
         if attempt.sinks.show is None and not first.signal and shown.strip():
             cause += f": {shown.strip().splitlines()[-1]}"
     lines = [f"Worker {rank}{first.where} failed: {cause}", *[f"Not restarted: {reason}."] * bool(reason)]

@@ -28,7 +28,7 @@ from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
 from weft.patterns.training.traffic_meter import Meter
-from weft.scripts.equivalence.trial import Trial
+from weft.scripts.equivalence.trial import EquivalenceTrial
 from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import LocalBatch, are_close, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position
@@ -60,7 +60,7 @@ class Training:
         model: nn.Module,
         modules: Sequence[nn.Module],
         sums: bool,
-        trial: Trial | None,
+        trial: EquivalenceTrial | None,
         is_verified: bool,
     ) -> None:
         self.lockstep, self.recorder, self.model, self.modules, self.sums = lockstep, recorder, model, modules, sums

@@ -24,11 +24,11 @@ from weft.scripts.process import this_process
 from weft.scripts.spec import ScriptSpec
 
 
-def main(seat: ForkedProcessHandle) -> None:
-    rank, spec = seat.spec.member, msgspec.convert(seat.spec.payload["script"], ScriptSpec)
+def main(handle: ForkedProcessHandle) -> None:
+    rank, spec = handle.spec.member, msgspec.convert(handle.spec.payload["script"], ScriptSpec)
     process = this_process()
-    process.seat, process.spec = seat, spec
-    store, link = seat.rendezvous()
+    process.handle, process.spec = handle, spec
+    store, link = handle.rendezvous()
     is_allowed = spec.insecure or len(spec.hosts) == 1  # torch's store and process groups are not encrypted
     listener = None
     if rank == 0:
@@ -53,8 +53,8 @@ def main(seat: ForkedProcessHandle) -> None:
     if spec.trial is not None:
         watch_files(FileGuard(Path(spec.trial.journal)))
     command = Mirror(spec.outputs).enter(spec.command) if spec.outputs else spec.command
-    target = seat.spec.payload["config"]["task"]["target"]
-    copy = target.removesuffix(":") if target != seat.spec.payload["target"] else ""
+    target = handle.spec.payload["config"]["task"]["target"]
+    copy = target.removesuffix(":") if target != handle.spec.payload["target"] else ""
     run_as_main(command, spec.is_module, copy, is_mirrored=bool(spec.outputs))
 
 

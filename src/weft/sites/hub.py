@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from weft.comm.grpc_stream import BadMessage, Call
+from weft.comm.grpc_stream import BadMessage, ServerStream
 from weft.comm.identity import Party
 from weft.errors import PeerLost
 from weft.sites.federation import Federation
@@ -29,7 +29,7 @@ class SiteConnection:
     """One connection of a site. ``outbox`` holds (ticket, request). The ticket is None for the last message."""
 
     name: str
-    call: Call
+    call: ServerStream
     outbox: queue.SimpleQueue[tuple[object, Request]] = field(default_factory=queue.SimpleQueue)
     ticket: object = None  # of the request that the site is working on
 
@@ -58,7 +58,7 @@ class Hub:
 
     # -- in a thread for each connection
 
-    def serve(self, call: Call) -> Generator[bytes, None, None]:
+    def serve(self, call: ServerStream) -> Generator[bytes, None, None]:
         """Yield the messages for one connection, and pass its answers to the main thread."""
         known = [party for party in self.federation.roster.values() if party.fingerprint == call.fingerprint]
         if not known or not _is_listed(known[0]) or known[0].name not in self.roster:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from weft.comm.grpc_stream import BadMessage, Connection, Unreachable
+from weft.comm.grpc_stream import BadMessage, ClientStream, Unreachable
 from weft.comm.identity import Identity, Party, read_roster
 from weft.errors import CommError, ConfigError, PeerLost, TaskError, WeftError
 from weft.patterns import registry
@@ -44,8 +44,8 @@ class Dialer:
         if file.roster:
             read_roster(Path(file.roster), self.server)
 
-    def connect(self, is_check: bool = False) -> Connection:
-        return Connection(self.file.server, self.identity, self.server, self.file.proxy, is_check)
+    def connect(self, is_check: bool = False) -> ClientStream:
+        return ClientStream(self.file.server, self.identity, self.server, self.file.proxy, is_check)
 
     def explain(self, error: Unreachable) -> WeftError:
         """Return a ConfigError if a certificate was rejected, and a CommError if trying again may help."""
@@ -116,7 +116,7 @@ def run_site(path: Path, log: Say) -> None:
             pause_s = min(1.5 * pause_s, RETRY_S[1])
 
 
-def _take_part(site: Site, connection: Connection) -> None:
+def _take_part(site: Site, connection: ClientStream) -> None:
     limit = SMALL_BYTES
     while not isinstance(request := _receive(connection, limit), Finish):
         connection.send(site.answer(request))
@@ -128,7 +128,7 @@ def _take_part(site: Site, connection: Connection) -> None:
             site.log(f"joined run {request.run}")
 
 
-def _receive(connection: Connection, limit: int) -> Request:
+def _receive(connection: ClientStream, limit: int) -> Request:
     """Return the server's next request. Raise an error if it is invalid, or if the server rejects the site."""
     try:
         request = messages.decode_request(connection.receive(limit))

@@ -38,7 +38,7 @@ GRACE_S = 30.0  # time past the link's timeout after which a rank counts as hung
 
 
 @dataclass
-class Outcome:
+class RankOutcome:
     """The result of running a test function on one rank.
 
     Attributes:
@@ -62,7 +62,7 @@ class RankRunner(Protocol):
     #: Whether ranks are processes, which tests can kill or stop.
     processes: bool
 
-    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]: ...
+    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[RankOutcome]: ...
 
 
 Make = Callable[[int], RankRunner]
@@ -89,15 +89,15 @@ def in_processes(
     return partial(_Processes, connect, prepare, clean_up)
 
 
-def _outcome(fn: Callable[[Link], Any], connect: Callable[[], Link]) -> Outcome:
+def _outcome(fn: Callable[[Link], Any], connect: Callable[[], Link]) -> RankOutcome:
     try:
         link = connect()
         try:
-            return Outcome(fn(link))
+            return RankOutcome(fn(link))
         finally:
             link.close()
     except BaseException as error:
-        return Outcome(error=error)
+        return RankOutcome(error=error)
 
 
 @dataclass
@@ -107,9 +107,9 @@ class _Threads:
     world: int
     processes = False
 
-    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
+    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[RankOutcome]:
         shared = self.prepare(self.world)
-        outcomes = [Outcome(error=TimeoutError("The rank hung.")) for _ in range(self.world)]
+        outcomes = [RankOutcome(error=TimeoutError("The rank hung.")) for _ in range(self.world)]
 
         def run_rank(rank: int) -> None:
             outcomes[rank] = _outcome(fn, lambda: self.connect(rank, self.world, shared, deadline_s))
@@ -131,7 +131,7 @@ class _Processes:
     world: int
     processes = True
 
-    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
+    def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[RankOutcome]:
         shared = self.prepare(self.world)
         children: dict[int, tuple[int, int]] = {}  # rank -> (pid, read end of its result pipe)
         try:
@@ -160,7 +160,7 @@ class _Processes:
         finally:
             os._exit(0)
 
-    def _collect(self, children: dict[int, tuple[int, int]], until: float) -> list[Outcome]:
+    def _collect(self, children: dict[int, tuple[int, int]], until: float) -> list[RankOutcome]:
         """Wait for all ranks to finish, and return their outcomes.
 
         A rank that was suspended with SIGSTOP is not waited for, and is reported as dead.
@@ -182,9 +182,9 @@ class _Processes:
         return [
             pickle.loads(data[rank])
             if data[rank]
-            else Outcome(error=TimeoutError("The rank hung."))
+            else RankOutcome(error=TimeoutError("The rank hung."))
             if pipe in pipes and not _is_stopped(pid)
-            else Outcome(died=True)
+            else RankOutcome(died=True)
             for rank, (pid, pipe) in children.items()
         ]
 
@@ -193,7 +193,7 @@ def _is_stopped(pid: int) -> bool:
     return process_state(pid) in "Tt"
 
 
-def _values(outcomes: Sequence[Outcome]) -> list[Any]:
+def _values(outcomes: Sequence[RankOutcome]) -> list[Any]:
     return [outcome.get() for outcome in outcomes]
 
 

@@ -23,7 +23,7 @@ from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
 from weft.scripts.trials import is_script
 from weft.tuning.database_url import DatabaseURL
-from weft.tuning.definition import Definition, Request
+from weft.tuning.definition import Definition, StudyRequest
 from weft.tuning.importance import importance
 from weft.tuning.preflight import count_gpus, define
 from weft.tuning.request import arguments_of, flat_options, name_task
@@ -125,7 +125,7 @@ def tune(
     else:
         name, options, task_class = name_task(task, task_options or {})
     dimensions = [parse_dimension(*each) for each in (space or {}).items()]
-    request = Request(
+    request = StudyRequest(
         task=name,
         task_options=options,
         pattern_options=flat_options(pattern_options or {}),
@@ -176,7 +176,9 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
     return counts
 
 
-def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) -> tuple[Storage, Definition | None]:
+def _open(
+    request: StudyRequest, study: str, run_dir: str | Path | None, show: bool
+) -> tuple[Storage, Definition | None]:
     """Return the study's storage and its saved definition, which is None for a new study."""
     if is_url(study):
         url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
@@ -211,7 +213,7 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
     return storage, definition
 
 
-def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[str, int]) -> Definition:
+def _join(storage: Storage, own: Definition, request: StudyRequest, counts: Mapping[str, int]) -> Definition:
     """Create the study or join the existing one, and return its saved definition.
 
     ``own`` is saved only if the study has no definition yet. ``counts`` overrides the saved numbers of trials and

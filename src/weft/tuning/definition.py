@@ -13,11 +13,10 @@ from weft.driver.request import make_config
 from weft.errors import ConfigError
 from weft.patterns.registry import PATTERNS
 from weft.scripts.launcher import check_script
-from weft.scripts.spec import Request as ScriptRequest
-from weft.scripts.spec import ScriptSpec
+from weft.scripts.spec import ScriptRequest, ScriptSpec
 from weft.settings.options import construct, parse_assignments
 from weft.settings.run_settings import DEFAULTS
-from weft.tuning.goals import Goal
+from weft.tuning.goals import Objective
 from weft.tuning.space import Dimension, Value, as_text, option_types
 from weft.utils.shell_commands import weft_command
 
@@ -26,7 +25,7 @@ DEFAULT_PATTERN = "allreduce"
 SEED = "{seed}"  # in a script's arguments, it stands for the trial's seed
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StudyRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The user's arguments in command-line form. Empty fields were not specified.
 
     ``settings`` holds the run settings that all trials share, including the pattern. ``arguments`` is None unless
@@ -43,7 +42,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     arguments: list[str] | None = None
     metrics: list[str] = []
 
-    def check_same(self, saved: Request, study: str) -> None:
+    def check_same(self, saved: StudyRequest, study: str) -> None:
         """Raise ConfigError if this request conflicts with the saved one. Omitted arguments never conflict."""
         asked, had = ({**msgspec.structs.asdict(each), "settings": None, **each.settings} for each in (self, saved))
         had = DEFAULTS | {"pattern": DEFAULT_PATTERN} | had
@@ -77,7 +76,7 @@ class RunArguments(NamedTuple):
     task_options: list[str]
     pattern_options: list[str]
     settings: dict[str, Any]
-    request: Request = Request()
+    request: StudyRequest = StudyRequest()
 
     def script(self) -> ScriptSpec:
         """Return the settings of a script's trial.
@@ -141,9 +140,9 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         folder: The folder that holds the trials.
     """
 
-    request: Request
+    request: StudyRequest
     space: list[Dimension]
-    goals: list[Goal] = []
+    goals: list[Objective] = []
     trials: int = 20
     seeds: int = 1
     code: str = ""

@@ -16,18 +16,18 @@ SECONDS, BYTES = "seconds", "bytes"
 Metrics = Mapping[str, float]
 
 
-class Goal(msgspec.Struct, frozen=True):
+class Objective(msgspec.Struct, frozen=True):
     metric: str
     direction: Direction
 
 
-def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
+def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Objective]:
     """Parse goals such as "accuracy" or "rmse:min". The default is the task's first metric that has a direction.
 
     ``of_task`` maps the task's metrics to the direction in which they improve.
     """
     known = {**of_task, SECONDS: "min", BYTES: "min"}
-    goals: dict[str, Goal] = {}
+    goals: dict[str, Objective] = {}
     for text in texts or [next(name for name, direction in known.items() if direction)]:
         metric, _, direction = text.partition(":")
         if metric not in known:
@@ -38,16 +38,16 @@ def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
             )
         if metric in goals:
             raise ConfigError(f"--goal lists {metric} twice. Remove one.")
-        goals[metric] = Goal(metric, cast(Direction, direction))
+        goals[metric] = Objective(metric, cast(Direction, direction))
     return list(goals.values())
 
 
-def costs(metrics: Metrics, goals: Sequence[Goal]) -> tuple[float, ...]:
+def costs(metrics: Metrics, goals: Sequence[Objective]) -> tuple[float, ...]:
     """Return one cost per goal, signed so that lower is better."""
     return tuple(metrics[goal.metric] * (1 if goal.direction == "min" else -1) for goal in goals)
 
 
-def ranked(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
+def ranked(results: Mapping[int, Metrics], goals: Sequence[Objective]) -> list[int]:
     """Return the keys of ``results``, ordered from best to worst by the first goal.
 
     Ties are broken by the other goals, and then by the loss.
@@ -55,7 +55,7 @@ def ranked(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
     return sorted(results, key=lambda key: (costs(results[key], goals), results[key].get("loss", 0.0), key))
 
 
-def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
+def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Objective]) -> list[int]:
     """Return the keys of the Pareto-optimal results, ordered from best to worst by the first goal.
 
     If several results are equal in every goal, only one of them is included.
@@ -68,7 +68,7 @@ def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[
     return list(front)
 
 
-def best_of(results: Mapping[int, Metrics], goals: Sequence[Goal], at_least: int) -> list[int]:
+def best_of(results: Mapping[int, Metrics], goals: Sequence[Objective], at_least: int) -> list[int]:
     """Return the keys of the best results, taking one whole Pareto front at a time.
 
     Fronts are added until ``at_least`` keys are chosen or no results remain, so the list may be longer than

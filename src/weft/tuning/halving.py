@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from typing import Literal
 
-from weft.tuning.goals import Goal, best_of
+from weft.tuning.goals import Objective, best_of
 from weft.tuning.results import Trial
 
 PAUSES = (0.2, 0.4)  # fractions of a run
@@ -33,7 +33,7 @@ def bracket_of(trial: Trial, searched: Sequence[Trial]) -> Sequence[Trial]:
 
 
 def decide(
-    trial: Trial, searched: Sequence[Trial], total: int, goals: Sequence[Goal]
+    trial: Trial, searched: Sequence[Trial], total: int, goals: Sequence[Objective]
 ) -> Literal["run", "wait", "prune"]:
     """Decide whether ``trial`` should run now, wait for the rest of its bracket, or be pruned.
 
@@ -56,7 +56,7 @@ def decide(
     return "run" if trial.number in best_of(there, goals, math.ceil(len(bracket) / 2**pauses)) else "prune"
 
 
-def missing_repeats(trials: Sequence[Trial], goals: Sequence[Goal], seeds: int) -> list[tuple[int, int]]:
+def missing_repeats(trials: Sequence[Trial], goals: Sequence[Objective], seeds: int) -> list[tuple[int, int]]:
     """Return the runs that are still needed to train each of the best trials with ``seeds`` different seeds.
 
     Each item is a pair of the number of the trial to repeat and the offset to add to the study's seed. The list is

@@ -13,7 +13,7 @@ from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import Formatter, format_metric, format_share
 from weft.report.html_elements import concat, markup, note
-from weft.tuning.goals import BYTES, SECONDS, Goal
+from weft.tuning.goals import BYTES, SECONDS, Objective
 from weft.tuning.importance import importance_caveat
 from weft.tuning.results import Study, Trial
 from weft.tuning.space import Dimension, shown_value
@@ -52,7 +52,7 @@ def _tick_text(metric: str) -> Formatter:
     return partial(format_goal, metric) if metric in (SECONDS, BYTES) else format_tick
 
 
-def _of_goal(goal: Goal, trials: Iterable[Trial]) -> Coordinate:
+def _of_goal(goal: Objective, trials: Iterable[Trial]) -> Coordinate:
     values = [trial.metrics[goal.metric] for trial in trials if trial.results]
     axis = make_axis(values, _tick_text(goal.metric), may_log=True, rounded=True)
     return Coordinate(

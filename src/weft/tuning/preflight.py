@@ -14,9 +14,9 @@ from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_task_ref
 from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
 from weft.patterns.registry import PATTERNS
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.task_loading import load_class, load_task
-from weft.tuning.definition import DEFAULT_PATTERN, Definition, Request
+from weft.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
 from weft.tuning.goals import BYTES, parse_goals
 from weft.tuning.halving import BRACKET
 from weft.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
@@ -24,7 +24,7 @@ from weft.tuning.space import Dimension, Params, Value, grid, option_types, show
 TRIES = 8  # combinations with other settings to try before a value is rejected
 
 
-def define(request: Request, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
+def define(request: StudyRequest, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
     """Validate the request, fill in its defaults, and return the definition of the new study.
 
     Raise ConfigError, TaskError or DataError if the settings, the task or its data fail the checks.
@@ -34,7 +34,7 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
         of_task = option_types(task_class)
     else:
         of_task = call(
-            session, Silent(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
+            session, SilentObserver(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
         )
     space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
     check_not_fixed(request, space)
@@ -51,13 +51,13 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     return msgspec.structs.replace(definition, request=request, goals=goals)
 
 
-def default_workers(request: Request, space: Sequence[Dimension], patterns: Sequence[str]) -> int:
+def default_workers(request: StudyRequest, space: Sequence[Dimension], patterns: Sequence[str]) -> int:
     """Return 2 if the study concerns communication, and 1 otherwise."""
     exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
     return 2 if exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space) else 1
 
 
-def checked_patterns(request: Request, space: Sequence[Dimension]) -> Sequence[str]:
+def checked_patterns(request: StudyRequest, space: Sequence[Dimension]) -> Sequence[str]:
     """Return the patterns that the study uses. Raise UnknownName for an unknown pattern or pattern option."""
     searched = next((each.choices for each in space if each.name == "pattern"), ())
     patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
@@ -70,7 +70,7 @@ def checked_patterns(request: Request, space: Sequence[Dimension]) -> Sequence[s
     return patterns
 
 
-def check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
+def check_not_fixed(request: StudyRequest, space: Sequence[Dimension]) -> None:
     fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
     for each in space:
         if each.option in fixed[each.owner]:
@@ -116,7 +116,9 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
                 raise errors[0]
             if dimension.owner == "task" and task_class is None:
                 groups.append(tasks)
-    call(session, Silent(), f"{__name__}:build_tasks", {"groups": msgspec.to_builtins(groups)}, "as it was built")
+    call(
+        session, SilentObserver(), f"{__name__}:build_tasks", {"groups": msgspec.to_builtins(groups)}, "as it was built"
+    )
 
 
 def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
@@ -127,29 +129,31 @@ def _metrics(definition: Definition, task_class: type | None, session: Session) 
     errors: list[WeftError] = []
     for point in points(definition.space, {}):
         try:
-            return prepare(definition.arguments(point).config(task_class), session, Silent(), None).plan.metric_goals
+            return prepare(
+                definition.arguments(point).config(task_class), session, SilentObserver(), None
+            ).plan.metric_goals
         except (ConfigError, TaskError, DataError) as error:
             errors.append(error)
     raise errors[0]
 
 
 def count_gpus(session: Session) -> int:
-    return int(call(session, Silent(), f"{__name__}:tell_gpus", {})["gpus"])
+    return int(call(session, SilentObserver(), f"{__name__}:tell_gpus", {})["gpus"])
 
 
 # -- These run in temporary workers, because the launcher imports neither torch nor the task.
 
 
-def tell_options(seat: ProcessHandle) -> None:
-    seat.send(option_types(load_class(seat.spec.payload["target"])))
+def tell_options(handle: ProcessHandle) -> None:
+    handle.send(option_types(load_class(handle.spec.payload["target"])))
 
 
-def build_tasks(seat: ProcessHandle) -> None:
+def build_tasks(handle: ProcessHandle) -> None:
     """Raise ConfigError if none of the task configurations in one of the payload's groups can be instantiated.
 
     Each group holds the configurations that are tried for one value in the search space.
     """
-    for group in msgspec.convert(seat.spec.payload["groups"], list[list[TaskRef]], strict=False):
+    for group in msgspec.convert(handle.spec.payload["groups"], list[list[TaskRef]], strict=False):
         for task in reversed(group):
             try:
                 load_task(task)
@@ -159,7 +163,7 @@ def build_tasks(seat: ProcessHandle) -> None:
                     raise
 
 
-def tell_gpus(seat: ProcessHandle) -> None:
+def tell_gpus(handle: ProcessHandle) -> None:
     import torch
 
-    seat.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})
+    handle.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})

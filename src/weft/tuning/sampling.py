@@ -15,7 +15,7 @@ from optuna.trial import FrozenTrial, TrialState
 
 from weft.data.seeding import key_int
 from weft.tuning.definition import Definition
-from weft.tuning.goals import Goal
+from weft.tuning.goals import Objective
 from weft.tuning.halving import BRACKET
 from weft.tuning.results import Trial
 from weft.tuning.space import Dimension, Params, Value, grid
@@ -31,7 +31,7 @@ def distribution(dimension: Dimension) -> BaseDistribution:
     return FloatDistribution(dimension.low, dimension.high, log=dimension.log)
 
 
-def directions(goals: Sequence[Goal]) -> list[optuna.study.StudyDirection]:
+def directions(goals: Sequence[Objective]) -> list[optuna.study.StudyDirection]:
     return [optuna.study.StudyDirection[f"{goal.direction}imize".upper()] for goal in goals]
 
 

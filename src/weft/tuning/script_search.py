@@ -15,7 +15,7 @@ from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.errors import ConfigError, Incompatible
 from weft.events import number, read_events
-from weft.report.exporters import Observer, Silent
+from weft.report.exporters import Observer, SilentObserver
 from weft.report.summary import Curve
 from weft.scripts.launcher import check_script
 from weft.scripts.metrics import direction_of, main_metric, parse_metric
@@ -23,7 +23,7 @@ from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import ScriptSpec
 from weft.scripts.supervisor import open_session
 from weft.scripts.trials import HOW_TO_LOG, logged_names, read_script_trial, reject_task_settings, run_trial
-from weft.tuning.definition import SEED, Definition, Request
+from weft.tuning.definition import SEED, Definition, StudyRequest
 from weft.tuning.goals import BYTES, SECONDS, parse_goals
 from weft.tuning.preflight import check_not_fixed, checked_patterns, default_workers, points
 from weft.tuning.resources import VISIBLE
@@ -35,7 +35,9 @@ from weft.tuning.watcher import Watcher
 SETTINGS = ("pattern", "workers", "threads", "deadline_s", "seed")
 
 
-def define_script(request: Request, space: Sequence[Dimension], watcher: Watcher, interrupts: Interrupts) -> Definition:
+def define_script(
+    request: StudyRequest, space: Sequence[Dimension], watcher: Watcher, interrupts: Interrupts
+) -> Definition:
     """Validate the request, fill in its defaults, and return the definition of a new study of a script."""
     reject_task_settings(request.settings | {"task_options": request.task_options}, SETTINGS)
     if request.halving:
@@ -71,7 +73,7 @@ def _with_owner(dimension: Dimension, patterns: Sequence[str]) -> Dimension:
     return msgspec.structs.replace(qualified, name=dimension.name)
 
 
-def _check_arguments(request: Request, space: Sequence[Dimension]) -> None:
+def _check_arguments(request: StudyRequest, space: Sequence[Dimension]) -> None:
     words = request.arguments or []
     for option in (each.option for each in space if each.owner == "task"):
         flags = {f"--{option.lstrip('-')}", option}
@@ -85,7 +87,7 @@ def _check_arguments(request: Request, space: Sequence[Dimension]) -> None:
         check_takes_seed(request, "--seed")
 
 
-def check_takes_seed(request: Request, option: str) -> None:
+def check_takes_seed(request: StudyRequest, option: str) -> None:
     if request.arguments is not None and not any(SEED in word for word in request.arguments):
         raise Incompatible(
             f"{option} has no effect, because a script sets its own seed. Pass the seed to the script, as in "
@@ -108,7 +110,7 @@ def _first_valid(definition: Definition, fixed: dict[str, object]) -> ScriptSpec
 def _find_metric(definition: Definition, interrupts: Interrupts) -> str:
     spec = _first_valid(definition, {})
     with tempfile.TemporaryDirectory(prefix="weft-tune-") as scratch, open_session(spec) as session:
-        run_trial(spec, path := Path(scratch, "run"), session, Silent(), interrupts)
+        run_trial(spec, path := Path(scratch, "run"), session, SilentObserver(), interrupts)
         names = logged_names(read_events(RunFolder(path).events))
     if metric := main_metric(names):
         return metric

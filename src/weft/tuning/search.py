@@ -30,7 +30,7 @@ from weft.errors import (
     cause_of,
     normalize_cause,
 )
-from weft.report.progress import Progress
+from weft.report.progress import ProgressObserver
 from weft.tuning import halving
 from weft.tuning.definition import Definition
 from weft.tuning.resources import Allocation, Resources
@@ -264,7 +264,7 @@ class Search:
         trial.state, trial.launcher = "running", f"process {os.getpid()} on {platform.node()}"
         self._save(trial)
         interrupts = Interrupts(pause_at=halving.next_pause(trial) if self.definition.request.halving else None)
-        observer = Progress(partial(self.progress.__setitem__, trial.number), self.warnings)
+        observer = ProgressObserver(partial(self.progress.__setitem__, trial.number), self.warnings)
         path, runner = trial_folder(self.storage.folder, trial.number), self._free_runner(allocation)
         if self.definition.request.arguments is None:
             future = runner.submit(partial(train, config, path, observer, interrupts), allocation.gpus)

@@ -22,7 +22,7 @@ MAX_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
-class Live(Watcher):
+class StudyDisplay(Watcher):
     def __init__(self, console: Console) -> None:
         self.console = console
         self.status = Status("Checking the task and the search space", console=console)

@@ -14,14 +14,14 @@ import torch
 from tests.support.codec_exchange import exchange_all
 from tests.support.tiers import rest_full, rest_soak
 
-from weft.codecs.base import Keys
+from weft.codecs.base import CodecKeys
 from weft.codecs.factory import build, build_codec
 from weft.codecs.fused import codecs, compiler
 from weft.codecs.momentum import Momentum
 from weft.codecs.spec import parse
 from weft.errors import ConfigError
 
-KEYS = Keys(1, 2, 3)
+KEYS = CodecKeys(1, 2, 3)
 #: Several chunks, rows that end within a byte, every layout of sign's scales, and an odd number of elements.
 SHAPES = [(300, 257), (5, 1001), (2500, 31), (3, 7), (0, 4), (33, 4, 9), (1001,)]
 SEGMENTS = [(f"p{k}", torch.Size(shape)) for k, shape in enumerate(SHAPES)]
@@ -92,7 +92,7 @@ def test_mixed_workers_agree_and_lose_nothing(spec, dtype):
     for step in range(5):
         xs = [gradient(3 * step + rank, dtype) for rank in range(3)]
         missing += sum(xs)
-        exchange_all([using(r > 0, workers[r].exchange(xs[r], Keys(0, step, r), 3)) for r in range(3)])
+        exchange_all([using(r > 0, workers[r].exchange(xs[r], CodecKeys(0, step, r), 3)) for r in range(3)])
         assert all(torch.equal(x, xs[0]) for x in xs)
         missing -= xs[0]
     residual = sum(worker.residual for worker in workers).double()
@@ -106,7 +106,7 @@ def test_mixed_workers_agree_and_lose_nothing(spec, dtype):
 )
 def test_resume_with_either_implementation(spec, momentum, before, after):
     def step(worker, fused, number):
-        exchange_all([using(fused, worker.exchange(x := gradient(number), Keys(0, number, 0), 1))])
+        exchange_all([using(fused, worker.exchange(x := gradient(number), CodecKeys(0, number, 0), 1))])
         return x
 
     first, resumed = (build(parse(spec), SEGMENTS, gradient(0), momentum=momentum, warmup=4) for _ in range(2))

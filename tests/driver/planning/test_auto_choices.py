@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import torch
 from rich.console import Console
-from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
+from tests.support.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression
 from tests.support.tiers import rest_full
@@ -30,7 +30,7 @@ from weft.driver.request import make_probe_config
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.report.probe import render_probe
 from weft.runtime import benchmark
 from weft.testing import Fault, kill, throttle
@@ -74,7 +74,7 @@ def test_threads_are_probed_with_and_without_a_task(task: str | None, monkeypatc
     place, said = pick_cluster("inprocess"), list[str]()
     config = make_probe_config(task, place, {}, 3, **SETTINGS)
     with place.open(PRELOAD) as session:
-        found = driver.probe(config, session, Silent(), said.append)
+        found = driver.probe(config, session, SilentObserver(), said.append)
     assert_whole(found, 3)
     assert (found.step_s > 0) == (task is not None)
     assert found.choice.why == "compression does not help on one host"
@@ -114,7 +114,7 @@ def test_a_task_without_momentum_is_probed_and_runs_by_auto(
         "tests.driver.planning.test_auto_choices:WithoutMomentum", place, {"kind": kind}, 2, **SETTINGS
     )
     with place.open(PRELOAD) as session:
-        found = driver.probe(config, session, Silent(), lambda _: None)
+        found = driver.probe(config, session, SilentObserver(), lambda _: None)
     assert [way.compress for way in found.ways] == ["none", *PROBED_CODECS]
     auto = AllReduce(compress="auto")
     result = weft.run(WithoutMomentum(kind), auto, "inprocess", workers=2, steps=2, run_dir=tmp_path / "run")
@@ -144,7 +144,7 @@ def test_the_command_prints_one_object() -> None:
 def test_the_table_has_a_row_for_each_link_and_codec() -> None:
     slow = LinkSpeed(1e-3, HUNDRED_MBIT)
     console = Console(width=100, record=True, file=io.StringIO())
-    console.print(render_probe(probe_of(slow, choose(WHOLE, [BF16, TOPK], slow, 25_000_000))))
+    console.print(render_probe(probe_of(slow, choose(UNCOMPRESSED, [BF16, TOPK], slow, 25_000_000))))
     lines = [line.split("  ") for line in console.export_text().splitlines()]
     rows = {cells[0]: [c.strip() for c in cells[1:] if c.strip()] for cells in lines}
     assert rows["all 2 at once"] == ["1 ms", "12.5", "100 Mbit/s"]
@@ -169,7 +169,7 @@ def test_what_cannot_be_probed_is_refused(
     def ask() -> None:
         config = make_probe_config(task, place, options, workers, **{**SETTINGS, **settings})
         with place.open(PRELOAD) as session:
-            driver.probe(config, session, Silent(), lambda _: None)
+            driver.probe(config, session, SilentObserver(), lambda _: None)
 
     with pytest.raises(ConfigError, match=says):
         ask()

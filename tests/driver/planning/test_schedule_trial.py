@@ -34,11 +34,11 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     _rank,
     contenders,
 )
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.testing import kill
 
 
-class Watching(Silent):
+class Watching(SilentObserver):
     def __init__(self) -> None:
         self.tried: list[str] = []
         self.warnings: list[str] = []
@@ -361,7 +361,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     assert RunFolder(run_dir).config().measured == config.measured
 
 
-class Looks(Silent):
+class Looks(SilentObserver):
     plan: Any = None
 
     def on_plan(self, plan: Any) -> None:

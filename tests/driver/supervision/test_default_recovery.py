@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from tests.support import disks
 from tests.support.joining import events_of
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.state_equality import assert_same
 from tests.support.strikes import AtSteps, Slow, send
 
@@ -28,7 +28,7 @@ SIGNALS = (signal.SIGKILL, signal.SIGSTOP)
 
 
 def assert_equals_one_process(run_dir):
-    truth = train_plainly(Regression(), steps=JOB["steps"], batch=JOB["batch"], run_seed=JOB["seed"])
+    truth = train_reference(Regression(), steps=JOB["steps"], batch=JOB["batch"], run_seed=JOB["seed"])
     assert distance(final_parameters(run_dir), truth) < 1e-9
 
 

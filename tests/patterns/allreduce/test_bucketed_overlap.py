@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.facts import facts_of
-from tests.support.reference import Odd, Ragged, Regression, distance, train_plainly
+from tests.support.reference import Odd, Ragged, Regression, distance, train_reference
 from tests.support.tiers import rest_soak
 from tests.support.training import EQUAL, STEPS, train
 from torch import Tensor, nn
@@ -190,7 +190,7 @@ def test_equals_one_process_on_the_joined_batch(
     tmp_path: Path, make: type[weft.Task], batch: int, workers: int, options: dict[str, Any]
 ) -> None:
     steps = 18 if batch == 26 else STEPS  # the epoch's last batch of 3 leaves one of four ranks with nothing
-    truth = train_plainly(make(), steps=steps, batch=batch, run_seed=3, clip=options.get("clip_norm"))
+    truth = train_reference(make(), steps=steps, batch=batch, run_seed=3, clip=options.get("clip_norm"))
     settings = OVERLAPPED | {"pattern": AllReduce(overlap="on", **options), "batch": batch, "steps": steps}
     assert distance(train(tmp_path, make(), workers, **settings), truth) <= EQUAL
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.reference import Odd, OddNet, Ragged, Regression, distance, train_plainly
+from tests.support.reference import Odd, OddNet, Ragged, Regression, distance, train_reference
 from tests.support.tasks import MaxNorm
 from torch import Tensor, nn
 
@@ -249,7 +249,7 @@ def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> N
 def test_equals_one_process_on_the_joined_batch() -> None:
     """Cover uneven token counts, gradient accumulation, and clipping by the norm over all ranks' slices."""
     truth, unclipped = (
-        train_plainly(Ragged("adamw"), steps=STEPS, batch=10, run_seed=3, clip=clip) for clip in (0.05, None)
+        train_reference(Ragged("adamw"), steps=STEPS, batch=10, run_seed=3, clip=clip) for clip in (0.05, None)
     )
     assert distance(truth, unclipped) > 1e-6
     shared = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="on", clip_norm=0.05, accumulate=3))
@@ -297,7 +297,7 @@ def test_resume_is_bit_exact_when_sharing_is_switched_off_and_on() -> None:
 def test_resume_with_another_world_size_equals_one_process() -> None:
     first = in_ranks(Uneven(), 3, 17, AllReduce(), until=5)
     second = in_ranks(Uneven(), 2, 17, AllReduce(), resume=resume_from(first))
-    assert distance(parameters(second), train_plainly(Uneven(), steps=STEPS, batch=17, run_seed=3)) <= 1e-9
+    assert distance(parameters(second), train_reference(Uneven(), steps=STEPS, batch=17, run_seed=3)) <= 1e-9
 
 
 @pytest.mark.smoke
@@ -317,7 +317,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
             _, exchange = set_up(ctx)
             assert isinstance(exchange, SharedStepAllReduce)
             exchange.replica.apply(exchange.gradients(exchange.replica.gradients()))
-            exchange.parameters(1)
+            exchange.after_step(1)
             starts = {p.data_ptr() for p in exchange.replica.params.values()}
             assert all(
                 exchange.flat.shared.data_ptr() <= at < exchange.flat.shared.data_ptr() + 10_000 for at in starts
@@ -492,7 +492,7 @@ def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
 @here
 @multiprocess
 def test_lookups_that_write_equal_one_process() -> None:
-    truth = train_plainly(MaxNorm(), steps=STEPS, batch=64, run_seed=3)
+    truth = train_reference(MaxNorm(), steps=STEPS, batch=64, run_seed=3)
     assert truth["0.weight"].norm(dim=1).max() > 0.3, "some are cut"
     assert distance(parameters(in_ranks(MaxNorm(), 3, 64, AllReduce())), truth) <= 1e-9
 

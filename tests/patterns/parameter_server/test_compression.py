@@ -32,42 +32,42 @@ def flat_of(dtype: torch.dtype = torch.float32) -> ShardLayout:
     ],
 )
 def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
-    flat = flat_of(dtype)
-    sender, receiver = (ShardCompressor(flat, SHAPES, parse(spec), 100, 5) for _ in range(2))
+    layout = flat_of(dtype)
+    sender, receiver = (ShardCompressor(layout, SHAPES, parse(spec), 100, 5) for _ in range(2))
     torch.manual_seed(0)
     for batch in (0, 1, 7, 50, 99):
-        memory, found = flat.memory(), flat.memory()
-        (numbers,) = flat.parameters(memory)
+        memory, found = layout.memory(), layout.memory()
+        (numbers,) = layout.parameters(memory)
         numbers.copy_(torch.randn(len(numbers), dtype=dtype))
         kept = memory.copy()
         packed = sender.pack(memory, batch, 1, feedback=True)
         assert len(packed) == sender.packed_bytes(batch) == receiver.packed_bytes(batch)
         receiver.unpack(packed, found, batch, 1)
         assert np.array_equal(memory, kept)
-        given, came = flat.views(memory)[0], flat.views(found)[0]
+        given, came = layout.views(memory)[0], layout.views(found)[0]
         assert torch.equal(given[1], came[1]), "a small tensor was compressed"
         if spec in ("bf16", "int8"):
             assert all((a - b).abs().max() < 0.05 for a, b in zip(given, came, strict=True))
-    assert len(packed) < 0.6 * flat.nbytes
+    assert len(packed) < 0.6 * layout.nbytes
 
 
 @pytest.mark.parametrize("spec", rest_full(["int8", "randomk:0.2", "sign", "topk:0.1", "blocks:0.3"], keep=2))
 def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec: str) -> None:
-    flat = flat_of(torch.float64)
-    sender, receiver = (ShardCompressor(flat, SHAPES, parse(spec), 100, 5) for _ in range(2))
-    length = sum(piece.stop - piece.start for piece in flat.pieces)
+    layout = flat_of(torch.float64)
+    sender, receiver = (ShardCompressor(layout, SHAPES, parse(spec), 100, 5) for _ in range(2))
+    length = sum(piece.stop - piece.start for piece in layout.pieces)
     total, came = torch.zeros(2, length, dtype=torch.float64)
     torch.manual_seed(0)
     for batch in range(40):
-        memory, found = flat.memory(), flat.memory()
-        (numbers,) = flat.parameters(memory)
+        memory, found = layout.memory(), layout.memory()
+        (numbers,) = layout.parameters(memory)
         numbers.copy_(torch.randn(len(numbers), dtype=torch.float64))
         if batch % 3 == 1:  # lost on its way, and made again
             sender.pack(memory, batch, 0, feedback=True)
             sender.rollback()
         receiver.unpack(sender.pack(memory, batch, 0, feedback=True), found, batch, 0)
         total += numbers
-        came += flat.parameters(found)[0]
+        came += layout.parameters(found)[0]
     held = torch.zeros_like(total)
     for k, residual in sender.residuals.items():
         begin = sender.spans[k].begin // 8

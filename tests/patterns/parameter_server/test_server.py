@@ -13,7 +13,7 @@ from tests.support.reference import Odd
 from tests.support.tiers import rest_soak
 
 import weft
-from weft.comm.framing import Head, Kind
+from weft.comm.framing import FrameKind, Head
 from weft.errors import CommError, Incompatible, TaskError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import ServerStatus, View
@@ -81,7 +81,7 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
     server = process.server
     server.outbox.send = lambda *_: None  # type: ignore[method-assign,assignment]
     server.ctx.emit = lambda *_, **__: None
-    largest = max(64 * (max(flat.nbytes for flat in server.layouts) + 4096), server.validator.most_state_bytes)
+    largest = max(64 * (max(layout.nbytes for layout in server.layouts) + 4096), server.validator.most_state_bytes)
     for k in range(frames):
         dice = random.Random(k)
         for shard in server.shards.values():
@@ -92,7 +92,7 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
         except (CommError, IndexError):
             expected = 0
         size = dice.choice((expected, expected, expected, 0, 1, expected + 8, 2**40))
-        head = Head(Kind.DATA, dice.choice(senders), 0, k, meta, size)
+        head = Head(FrameKind.DATA, dice.choice(senders), 0, k, meta, size)
         try:
             views = process.place(head)
         except CommError:
@@ -120,9 +120,9 @@ def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     def run(process: ServerProcess) -> Any:
         server = process.server
         if server.rank == 3:
-            before = {n: shard.holding.memory.copy() for n, shard in server.shards.items()}
+            before = {n: shard.store.memory.copy() for n, shard in server.shards.items()}
             seen.append(attack(process, frames, (0, 1, 2, 2, 99) if replicas > 1 else (0, 1, 2, 2, 4, 99)))
-            model.append(all(bool((before[n] == server.shards[n].holding.memory).all()) for n in before))
+            model.append(all(bool((before[n] == server.shards[n].store.memory).all()) for n in before))
         return iter(())
 
     monkeypatch.setattr(ServerProcess, "run", run)

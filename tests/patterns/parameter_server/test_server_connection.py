@@ -13,7 +13,7 @@ from torch import nn
 
 from weft import ParameterServer
 from weft.comm.endpoint import Arrival, Joined
-from weft.comm.framing import Head, Kind
+from weft.comm.framing import FrameKind, Head
 from weft.errors import DeadlineExceeded
 from weft.patterns.context import ElasticContext
 from weft.patterns.parameter_server import messages as m
@@ -50,8 +50,8 @@ def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
         elastic=ElasticContext(endpoint=endpoint, is_joiner=joins),
     )
     ctx.facts, ctx.total_steps, ctx.config, ctx.stop_requested = SimpleNamespace(params=[]), 10, config, lambda: False
-    flat: Any = SimpleNamespace(nbytes=8)
-    return ServerConnection(ctx, [flat, flat])
+    layout: Any = SimpleNamespace(nbytes=8)
+    return ServerConnection(ctx, [layout, layout])
 
 
 def test_who_comes_when_all_servers_have_ended_has_nothing_to_do() -> None:
@@ -64,7 +64,7 @@ def test_who_comes_when_all_servers_have_ended_has_nothing_to_do() -> None:
 def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed() -> None:
     """Both lie in the worker's sockets while it computes, and the kernel tells of them in any order."""
     moved = m.Moved(View(1, 1, [[1, 2], [1, 2]], [[0, 1], [0, 1]]))
-    endpoint = Scripted([Arrival(1, Head(Kind.DATA, 1, 0, 0, m.encode(moved), 0), ()), Joined(2, 1)])
+    endpoint = Scripted([Arrival(1, Head(FrameKind.DATA, 1, 0, 0, m.encode(moved), 0), ()), Joined(2, 1)])
     connection = connection_of(endpoint, joins=False)
     with pytest.raises(ViewChanged):
         connection.receive_message()
@@ -77,17 +77,17 @@ def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed(
 def test_what_came_by_itself_after_what_was_lent_stays() -> None:
     """A server that has no room left to lend from sends its values; a worker that then does two shares of a batch reads them once."""
     p = nn.Parameter(torch.zeros(2))
-    flat = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
-    connection: Any = SimpleNamespace(layouts=[flat], lent=set[int](), pop_values=lambda shard: came)
+    layout = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
+    connection: Any = SimpleNamespace(layouts=[layout], lent=set[int](), pop_values=lambda shard: came)
     transfer = ParameterTransfer(SimpleNamespace(params={"p": p}, running={}), connection, borrows=True)  # type: ignore[arg-type]
     came = np.array([1, 2], np.float32).view(np.uint8)
     connection.lent = {0}
-    transfer.take([0])
+    transfer.load_parameters([0])
     came, connection.lent = np.array([3, 4], np.float32).view(np.uint8), set[int]()
-    transfer.take([0])
+    transfer.load_parameters([0])
     transfer.release()
     assert p.tolist() == [3, 4]
     connection.lent = {0}
-    transfer.take([0])
+    transfer.load_parameters([0])
     transfer.release()
     assert p.tolist() == [0, 0]

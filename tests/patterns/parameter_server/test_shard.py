@@ -19,122 +19,122 @@ from weft.comm.inproc import inproc_endpoints
 from weft.comm.send_buffers import SendBufferPool
 from weft.patterns.parameter_server import shard as shard_module
 from weft.patterns.parameter_server import tensor_layout
-from weft.patterns.parameter_server.shard import Pushed, ShardCopy, compensate_delay
+from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, copy_all
 
 SIZES = {"a": 3, "b": 700, "c": 1}
 
 
-def held(pattern: ParameterServer, dtype: torch.dtype = torch.float32) -> ShardCopy:
+def held(pattern: ParameterServer, dtype: torch.dtype = torch.float32) -> ShardStore:
     """SGD of rate 1 on three parameters of zeros."""
-    flat = ShardLayout([Piece(n, 0, k) for n, k in SIZES.items()], dict.fromkeys(SIZES, dtype), [])
-    holding = object.__new__(ShardCopy)
-    holding.flat, holding.pattern, holding.version, holding.schedule = flat, pattern, 0, None
-    holding.buffers = SendBufferPool(inproc_endpoints(1)[0], flat.nbytes)
-    holding.memory, holding.versions, holding.ahead = holding.buffers.take(), {}, None
-    holding.values, holding.running = flat.views(holding.memory)
-    holding.take(flat.memory(), frozenset(), [])
-    holding.stepped = {n: nn.Parameter(v) for n, v in zip(SIZES, holding.values, strict=True)}
-    holding.tables, holding.step_draws = [], False
-    holding.optimizer = torch.optim.SGD(holding.stepped.values(), lr=1.0)
-    return holding
+    layout = ShardLayout([Piece(n, 0, k) for n, k in SIZES.items()], dict.fromkeys(SIZES, dtype), [])
+    store = object.__new__(ShardStore)
+    store.layout, store.pattern, store.version, store.schedule = layout, pattern, 0, None
+    store.buffers = SendBufferPool(inproc_endpoints(1)[0], layout.nbytes)
+    store.memory, store.versions, store.ahead = store.buffers.take(), {}, None
+    store.values, store.running = layout.views(store.memory)
+    store.set_gradient(layout.memory(), frozenset(), [])
+    store.stepped = {n: nn.Parameter(v) for n, v in zip(SIZES, store.values, strict=True)}
+    store.tables, store.step_draws = [], False
+    store.optimizer = torch.optim.SGD(store.stepped.values(), lr=1.0)
+    return store
 
 
-def pushed(holding: ShardCopy, value: Any, version: int = 0) -> Pushed:
-    memory = holding.flat.memory()
-    (whole,) = holding.flat.parameters(memory)
+def pushed(store: ShardStore, value: Any, version: int = 0) -> PushedGradient:
+    memory = store.layout.memory()
+    (whole,) = store.layout.parameters(memory)
     whole[:] = value
-    return Pushed(memory, version, 1.0, 0)
+    return PushedGradient(memory, version, 1.0, 0)
 
 
-def step(holding: ShardCopy, value: float) -> None:
-    holding.join([pushed(holding, value, holding.version)], 1.0)
-    holding.step()
-    holding.forget([])
-    assert all(left is not holding.memory for left in holding.buffers._left), "somebody may write to what is stepped"
+def step(store: ShardStore, value: float) -> None:
+    store.aggregate([pushed(store, value, store.version)], 1.0)
+    store.step()
+    store.forget([])
+    assert all(left is not store.memory for left in store.buffers._left), "somebody may write to what is stepped"
 
 
 def test_a_version_stays_while_it_is_read_and_no_longer() -> None:
-    holding = held(ParameterServer())
-    read, sending = holding.read(), Sending(1)
-    holding.buffers.sent(read, sending)
-    step(holding, 1.0)
+    store = held(ParameterServer())
+    read, sending = store.read(), Sending(1)
+    store.buffers.sent(read, sending)
+    step(store, 1.0)
     assert not read.any(), "it was stepped while it was read"
-    later = holding.read()
-    assert all(v.eq(-1).all() for v in holding.flat.views(later)[0])
-    step(holding, 1.0)
-    assert holding.memory is later, "it was copied for nobody"
-    assert all(p.eq(-2).all() for p in holding.stepped.values())
-    holding.buffers.sent(holding.read(), Sending(2))
+    later = store.read()
+    assert all(v.eq(-1).all() for v in store.layout.views(later)[0])
+    step(store, 1.0)
+    assert store.memory is later, "it was copied for nobody"
+    assert all(p.eq(-2).all() for p in store.stepped.values())
+    store.buffers.sent(store.read(), Sending(2))
     sending.done = True
-    step(holding, 1.0)
-    assert holding.memory is read, "what is not read any more was not used again"
-    assert all(p.eq(-3).all() for p in holding.stepped.values())
+    step(store, 1.0)
+    assert store.memory is read, "what is not read any more was not used again"
+    assert all(p.eq(-3).all() for p in store.stepped.values())
 
 
 def test_dc_keeps_what_was_read_for_as_long_as_it_is_needed() -> None:
-    holding = held(ParameterServer(staleness=2, correction="dc"))
-    holding.read()
-    holding.join([pushed(holding, 1.0)], 1.0)
-    holding.step()
-    holding.forget([0])
-    assert not holding.versions[0].any()
-    holding.join([pushed(holding, 1.0, version=0)], 1.0)
-    now = holding.summed[list(SIZES).index("b")]
+    store = held(ParameterServer(staleness=2, correction="dc"))
+    store.read()
+    store.aggregate([pushed(store, 1.0)], 1.0)
+    store.step()
+    store.forget([0])
+    assert not store.versions[0].any()
+    store.aggregate([pushed(store, 1.0, version=0)], 1.0)
+    now = store.summed[list(SIZES).index("b")]
     assert torch.allclose(now, torch.zeros_like(now))
-    holding.step()
-    holding.forget([])
-    assert 0 not in holding.versions
+    store.step()
+    store.forget([])
+    assert 0 not in store.versions
 
 
 def test_what_is_read_ahead_is_not_what_is_stepped() -> None:
     """Steps of 1, 2, 3, ...: versions lie on a parabola, and so does where they lead."""
-    holding = held(ParameterServer(staleness=2, ahead=1.5))
+    store = held(ParameterServer(staleness=2, ahead=1.5))
     where = [-n * (n + 1) / 2 for n in range(5)]
-    assert holding.read_ahead() is holding.memory
+    assert store.read_ahead() is store.memory
     for n in range(4):
-        step(holding, n + 1.0)
-        read = holding.read_ahead()
-        assert (read is holding.memory) == (n == 0), "three versions say where they lead"
+        step(store, n + 1.0)
+        read = store.read_ahead()
+        assert (read is store.memory) == (n == 0), "three versions say where they lead"
         expected = -(n + 2.5) * (n + 3.5) / 2 if n else where[1]
-        assert all(v.eq(expected).all() for v in holding.flat.views(read)[0])
-        assert holding.read_ahead() is read, "it was made twice"
-        assert all(v.eq(where[n + 1]).all() for v in holding.flat.views(holding.read())[0])
+        assert all(v.eq(expected).all() for v in store.layout.views(read)[0])
+        assert store.read_ahead() is read, "it was made twice"
+        assert all(v.eq(where[n + 1]).all() for v in store.layout.views(store.read())[0])
     sending = Sending(1)
-    holding.buffers.sent(read, sending)
-    step(holding, 5.0)
-    assert holding.read_ahead() is not read, "it was written to while somebody read it"
-    assert all(v.eq(expected).all() for v in holding.flat.views(read)[0])
-    assert sorted(holding.versions) == [3, 4], "older ones are kept for nobody"
+    store.buffers.sent(read, sending)
+    step(store, 5.0)
+    assert store.read_ahead() is not read, "it was written to while somebody read it"
+    assert all(v.eq(expected).all() for v in store.layout.views(read)[0])
+    assert sorted(store.versions) == [3, 4], "older ones are kept for nobody"
 
 
 def test_before_start_and_after_a_copy_nothing_is_read_ahead() -> None:
-    holding = held(ParameterServer(staleness=2, ahead=1.0, start=4))
+    store = held(ParameterServer(staleness=2, ahead=1.0, start=4))
     for n in range(5):
-        assert (holding.read_ahead() is holding.memory) == (n < 4)
-        step(holding, 1.0)
-    holding.load_state(holding.state(), holding.version)
-    assert holding.read_ahead() is holding.memory
+        assert (store.read_ahead() is store.memory) == (n < 4)
+        step(store, 1.0)
+    store.load_state(store.state(), store.version)
+    assert store.read_ahead() is store.memory
 
 
 def test_a_share_alone_is_applied_from_where_it_lies() -> None:
-    holding, share = held(ParameterServer()), None
-    share = pushed(holding, 1.0)
-    holding.join([share], 1.0)
-    grad = holding.summed[list(SIZES).index("b")]
+    store, share = held(ParameterServer()), None
+    share = pushed(store, 1.0)
+    store.aggregate([share], 1.0)
+    grad = store.summed[list(SIZES).index("b")]
     address = share.memory.ctypes.data
     assert address <= grad.data_ptr() < address + share.memory.nbytes
-    holding.step()
-    assert all(p.grad is None for p in holding.stepped.values()), "it still holds the worker's memory"
+    store.step()
+    assert all(p.grad is None for p in store.stepped.values()), "it still holds the worker's memory"
     for other, factor in ((ParameterServer(clip_norm=1.0), 1.0), (ParameterServer(), 0.5)):
-        holding = held(other)
-        share = pushed(holding, 2.0)
-        holding.join([share], factor)
-        holding.step(0.25)
+        store = held(other)
+        share = pushed(store, 2.0)
+        store.aggregate([share], factor)
+        store.step(0.25)
         assert share.memory.any()
-        assert all(v.eq(2.0).all() for v in holding.flat.views(share.memory)[0]), "a worker's memory was written to"
-        assert holding.stepped["a"].eq(-2.0 * factor * 0.25).all()
+        assert all(v.eq(2.0).all() for v in store.layout.views(share.memory)[0]), "a worker's memory was written to"
+        assert store.stepped["a"].eq(-2.0 * factor * 0.25).all()
 
 
 @settings(max_examples=40, deadline=None)
@@ -147,25 +147,25 @@ def test_a_share_alone_is_applied_from_where_it_lies() -> None:
 )
 def test_blocks_join_to_the_same_bits(shares: int, block: int, factor: float, correction: Any, data: Any) -> None:
     pattern = ParameterServer(staleness=4, correction=correction)
-    holding = held(pattern)
+    store = held(pattern)
     dice = np.random.default_rng(shares)
     total = sum(SIZES.values())
     read, now = dice.standard_normal((2, total)).astype(np.float32)
-    holding.memory.view(np.float32)[:] = now
-    holding.versions = {k: read.copy().view(np.uint8) for k in range(3)}
-    holding.version = 2
+    store.memory.view(np.float32)[:] = now
+    store.versions = {k: read.copy().view(np.uint8) for k in range(3)}
+    store.version = 2
     each = [(dice.standard_normal(total).astype(np.float32), data.draw(st.integers(0, 2))) for _ in range(shares)]
-    given = [pushed(holding, torch.from_numpy(g), version) for g, version in each]
+    given = [pushed(store, torch.from_numpy(g), version) for g, version in each]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shard_module, "BLOCK", block)
-        holding.join(given, factor)
+        store.aggregate(given, factor)
     truth: Any = None
     for g, version in ((torch.from_numpy(g), v) for g, v in each):
         if correction == "dc" and version < 2:
             g = compensate_delay(g, torch.from_numpy(now) - torch.from_numpy(read), pattern.dc_lambda)
         scale = 1.0 / (2 - version + 1) if correction == "rate" else 1.0
         truth = g * scale if truth is None else truth.add(g, alpha=scale)
-    found = torch.cat(holding.summed)
+    found = torch.cat(store.summed)
     assert torch.equal(found, truth * factor)
 
 

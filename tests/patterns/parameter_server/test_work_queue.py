@@ -120,12 +120,12 @@ def test_who_is_patient_begins_no_batch_while_one_is_open() -> None:
 
 def test_patience_is_of_what_a_share_usually_takes() -> None:
     patience = Patience(0.5)
-    patience.ends(0, 100.0)
-    assert patience.left(0, 100.0) == math.inf, "nobody knows how long a share takes"
+    patience.record_finish(0, 100.0)
+    assert patience.remaining_s(0, 100.0) == math.inf, "nobody knows how long a share takes"
     for took in (2.0, 4.0, 100.0):
-        patience.begins(0, 0.0)
-        patience.ends(0, took)
-    patience.ends(1, 10.0)
-    assert patience.left(1, 10.5) == 1.5
-    assert patience.left(1, 13.0) == 0.0
-    assert Patience(0.0).left(1, 0.0) == 0.0
+        patience.record_start(0, 0.0)
+        patience.record_finish(0, took)
+    patience.record_finish(1, 10.0)
+    assert patience.remaining_s(1, 10.5) == 1.5
+    assert patience.remaining_s(1, 13.0) == 0.0
+    assert Patience(0.0).remaining_s(1, 0.0) == 0.0

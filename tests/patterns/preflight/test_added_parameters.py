@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_reference
 from torch import Tensor, nn
 
 import weft
@@ -97,7 +97,7 @@ def test_is_refused_where_it_is_settled_what_is_stepped(task: weft.Task, says: s
 @pytest.mark.parametrize("task", [BySchedule, ByLoss])
 def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regression], tmp_path: Path) -> None:
     got = final_parameters(weft.run(task(), run_dir=tmp_path / "run", **SETTINGS).run_dir)
-    assert distance(got, train_plainly(task(), steps=6, batch=24, run_seed=3)) < 1e-9
+    assert distance(got, train_reference(task(), steps=6, batch=24, run_seed=3)) < 1e-9
 
 
 @pytest.mark.parametrize(

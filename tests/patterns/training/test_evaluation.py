@@ -18,7 +18,7 @@ from tests.support.tiers import rest_full
 import weft
 from weft.comm.link import SoloLink
 from weft.errors import TaskError
-from weft.patterns.training.evaluation import Totals, evaluate_batch
+from weft.patterns.training.evaluation import MetricTotals, evaluate_batch
 
 CPU = torch.device("cpu")
 
@@ -26,7 +26,7 @@ CPU = torch.device("cpu")
 class Others(SoloLink):
     """A link of which the other ranks' totals are known beforehand."""
 
-    def __init__(self, others: list[Totals]) -> None:
+    def __init__(self, others: list[MetricTotals]) -> None:
         super().__init__()
         self.others = others
 
@@ -64,7 +64,7 @@ def test_metrics_are_those_of_all_examples_however_they_are_cut(ranks: list[list
     shapes = {"loss": (), "histogram": (10,), "mean": ()}
     totals = []
     for batches in ranks:
-        totals.append(Totals(task, shapes))
+        totals.append(MetricTotals(task, shapes))
         for values in batches:
             totals[-1].add(evaluate_batch(task, model, batch_of(values)))
     totals[0].join(Others(totals[1:]), CPU)
@@ -130,7 +130,7 @@ def test_what_cannot_be_a_metric_is_refused_before_a_step_is_made(
 
 
 def test_a_sum_that_changes_its_shape_is_named() -> None:
-    totals = Totals(Spread(), {"histogram": (10,)})
+    totals = MetricTotals(Spread(), {"histogram": (10,)})
     with pytest.raises(TaskError, match=r"sum of shape \(9,\) for the metric 'histogram'.*shape was \(10,\)"):
         totals.add({"histogram": (torch.ones(9), 9.0)})
     with pytest.raises(TaskError, match=r"sum of shape \(\) for the metric 'histogram'"):  # would broadcast

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys
+from weft.codecs.base import Codec, CodecKeys
 from weft.codecs.momentum import RunningMomentum
 from weft.codecs.quantize import Blocks, Int8, MatrixLayout, Qsgd, Sign
 from weft.codecs.sparsify import BLOCK, Array, Indices, TopK, num_kept, scaled
@@ -85,7 +85,7 @@ class FusedBlocks(Blocks):
 
 
 class FusedInt8(FusedBlocks, Int8):
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not (kernels := kernels_for(x, plus)):
             return super()._encode(x, plus, keys)
         payload = self.payload(x)
@@ -98,7 +98,7 @@ class FusedQsgd(FusedBlocks, Qsgd):
     def _bias(self) -> int:
         return self.levels if self.bits == 4 else 0
 
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not (kernels := kernels_for(x, plus)):
             return super()._encode(x, plus, keys)
         if plus is not None:
@@ -125,7 +125,7 @@ class FusedSign(Sign):
             scales = slice(row if t.row_factors > 1 else 0, None)
             yield slice(t.start + start, t.start + stop), scales, slice(start // 8, -(-stop // 8))
 
-    def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
+    def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not (kernels := kernels_for(x, plus)):
             return super()._encode(x, plus, keys)
         payload, flat, added = self.payload(x), array(x), array(plus)

@@ -18,10 +18,10 @@ from typing import Any
 import numpy as np
 
 from weft.comm.endpoint import Endpoint, Lost, Sending
-from weft.comm.framing import MAX_PAYLOAD, Head, Kind
+from weft.comm.framing import MAX_PAYLOAD, FrameKind, Head
 from weft.comm.shm.region import LINE, TAKEN, Region, align
 from weft.comm.tcp import Address, TcpEndpoint
-from weft.comm.tcp_connection import Connection, is_from
+from weft.comm.tcp_connection import TcpConnection, is_from
 from weft.errors import CommError
 
 MIN_LOAN_BYTES = 64 << 10  # smaller payloads are faster to copy than to lend and return
@@ -54,7 +54,7 @@ class ShmEndpoint(TcpEndpoint):
         self._lent: dict[tuple[int, int], Sending] = {}  # open loans, keyed by peer and number
         self._kept_by: defaultdict[int, list[Sending]] = defaultdict(list)  # open loans of lost peers
         self._returns: deque[tuple[int, int, int]] = deque()  # (peer, incarnation, number) of loans to return
-        self._borrowed: dict[Connection, Head] = {}  # loans whose frames are still unclaimed
+        self._borrowed: dict[TcpConnection, Head] = {}  # loans whose frames are still unclaimed
         super().__init__(member, listener, addresses, *args, **options)
 
     def memory(self, nbytes: int) -> memoryview:
@@ -71,7 +71,9 @@ class ShmEndpoint(TcpEndpoint):
     # Lending
 
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
-        offset = self._heap_offset(payload[0]) if payload and head.kind is Kind.DATA and peer in self._ranks else None
+        offset = (
+            self._heap_offset(payload[0]) if payload and head.kind is FrameKind.DATA and peer in self._ranks else None
+        )
         returned = self._returned_with(peer) if offset is not None else 0
         self._return_loans()
         if offset is None:
@@ -79,7 +81,7 @@ class ShmEndpoint(TcpEndpoint):
         nbytes = len(payload[0])
         number, sending = next(self._numbers), Sending(peer)
         meta, rest = _LOAN.pack(number, offset, nbytes, returned) + head.meta, head.payload_bytes - nbytes
-        super()._send(peer, head._replace(kind=Kind.LENT, meta=meta, payload_bytes=rest), payload[1:])
+        super()._send(peer, head._replace(kind=FrameKind.LENT, meta=meta, payload_bytes=rest), payload[1:])
         if peer in self._connected:
             self._lent[peer, number] = sending
         return sending
@@ -109,7 +111,7 @@ class ShmEndpoint(TcpEndpoint):
         while self._returns:
             peer, incarnation, number = self._returns.popleft()
             if peer in self._connected and self._connected[peer].incarnation == incarnation:
-                super()._send(peer, self._control(Kind.RETURN, _NUMBER.pack(number)), ())
+                super()._send(peer, self._control(FrameKind.RETURN, _NUMBER.pack(number)), ())
 
     def _progress(self, timeout_s: float) -> None:
         self._return_loans()
@@ -117,12 +119,12 @@ class ShmEndpoint(TcpEndpoint):
 
     # Borrowing
 
-    def _take_head(self, connection: Connection, head: Head) -> bool:
+    def _take_head(self, connection: TcpConnection, head: Head) -> bool:
         peer = connection.peer
         if peer is not None and is_from(head, connection):
-            if head.kind is Kind.LENT and peer in self._ranks:
+            if head.kind is FrameKind.LENT and peer in self._ranks:
                 return self._take_loan(peer, connection, head)
-            if head.kind is Kind.RETURN and not head.payload_bytes and len(head.meta) == _NUMBER.size:
+            if head.kind is FrameKind.RETURN and not head.payload_bytes and len(head.meta) == _NUMBER.size:
                 self._on_loan_returned(peer, *_NUMBER.unpack(head.meta))
                 connection.reader.place(())
                 return True
@@ -133,7 +135,7 @@ class ShmEndpoint(TcpEndpoint):
             raise ConnectionResetError("it released a shared memory buffer that it did not hold")
         sending.done = True
 
-    def _take_loan(self, peer: int, connection: Connection, lent_head: Head) -> bool:
+    def _take_loan(self, peer: int, connection: TcpConnection, lent_head: Head) -> bool:
         head = self._borrowed.pop(connection, None) or self._borrow(peer, connection.incarnation, lent_head)
         receiving = self._receiving(peer, head)
         if receiving is None:
@@ -181,13 +183,13 @@ class ShmEndpoint(TcpEndpoint):
         array = np.frombuffer(self._region.memory, np.uint8, nbytes, place)
         weakref.finalize(array, self._returns.append, (peer, incarnation, number)).atexit = False
         return lent_head._replace(
-            kind=Kind.DATA,
+            kind=FrameKind.DATA,
             meta=lent_head.meta[_LOAN.size :],
             payload_bytes=lent_head.payload_bytes + nbytes,
             lent=array.data,
         )
 
-    def _drop(self, connection: Connection, reason: str, left: bool = False, error: CommError | None = None) -> None:
+    def _drop(self, connection: TcpConnection, reason: str, left: bool = False, error: CommError | None = None) -> None:
         self._borrowed.pop(connection, None)
         super()._drop(connection, reason, left, error)
 

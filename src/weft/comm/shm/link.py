@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op
 from weft.comm.shm.arrays import flat_of, name_of, write_back
-from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, Plan, make_cached_calls, make_plan
+from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, CallPlan, make_cached_calls, make_plan
 from weft.comm.shm.region import (
     ARRIVED,
     BROKEN,
@@ -64,7 +64,7 @@ class ShmLink(Link):
         self._words = region.words
         self._ranks = RankSync(region, rank, deadline_s, tuple(members) or tuple(range(region.world)))
         self._transfers = Transfers(region, rank, self._ranks)
-        self._plans: dict[Hashable, Plan] = {}
+        self._plans: dict[Hashable, CallPlan] = {}
         self._kept: dict[int, CachedAllReduce] = {}  # keyed by the ID of a heap buffer, which the entry keeps alive
         self._again: dict[Hashable, CachedCalls] = {}
         self._error: CommError | None = None
@@ -142,10 +142,10 @@ class ShmLink(Link):
         self._run(self._plan_of("reduce_scatter", mine, mine.numel()), self._transfers.reduce_scatter, mine, given)
         self.traffic.bytes_sent += (self.world - 1) * mine.nbytes
 
-    def _plan_of(self, name: str, mine: torch.Tensor, shape: int | str) -> Plan:
+    def _plan_of(self, name: str, mine: torch.Tensor, shape: int | str) -> CallPlan:
         text = f"{name} of {name_of(mine.dtype)}[{shape}]"
         text = f"{self.purpose}: {text}" if self.purpose else text
-        return _cached(self._plans, (self._ranks.calls & 1, text), lambda: Plan(text))
+        return _cached(self._plans, (self._ranks.calls & 1, text), lambda: CallPlan(text))
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         """Return the number of bytes that this rank reads from and writes to other ranks' memory in an all-reduce.
@@ -264,7 +264,7 @@ class ShmLink(Link):
         offset = buffer.data_ptr() - self._heap_start
         return offset if 0 <= offset < self._heap_used else OUTSIDE
 
-    def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
+    def _run(self, plan: CallPlan, body: Callable[..., T], *args: Any) -> T:
         """Run ``body(plan, *args)`` as one collective call and record its duration.
 
         An error makes the link unusable.

@@ -22,7 +22,7 @@ Place = tuple[int, "torch.Size", "torch.dtype"]  # a buffer's (heap offset, shap
 OUTSIDE, SCATTERED = -1, -2  # offsets of buffers that are outside the heap, and of non-contiguous ones
 
 
-class Copy(NamedTuple):
+class StagedCopy(NamedTuple):
     """A planned copy between a slice of one of the caller's buffers and a staging array.
 
     Attributes:
@@ -38,7 +38,7 @@ class Copy(NamedTuple):
     stage: Array
 
 
-class Block(NamedTuple):
+class BlockReduction(NamedTuple):
     """A planned reduction of one cache-sized block.
 
     The inputs ``parts`` are reduced into the array ``mine``. The result is then copied to the other ranks' arrays,
@@ -53,25 +53,25 @@ class Block(NamedTuple):
 
 
 @dataclass
-class Round:
+class TransferRound:
     """The copies and reductions that move one portion of a collective's data.
 
     The fields are listed in order of execution. All ranks synchronize after the copies in ``fill``.
     """
 
-    fill: list[Copy] = field(default_factory=list)  # copies into our staging area
-    blocks: list[Block] = field(default_factory=list)
-    take: list[Copy] = field(default_factory=list)  # copies out of another rank's memory
+    fill: list[StagedCopy] = field(default_factory=list)  # copies into our staging area
+    blocks: list[BlockReduction] = field(default_factory=list)
+    take: list[StagedCopy] = field(default_factory=list)  # copies out of another rank's memory
     second_sync: bool = True
-    drain: list[Copy] = field(default_factory=list)  # copies out of our own staging area
+    drain: list[StagedCopy] = field(default_factory=list)  # copies out of our own staging area
 
 
 @dataclass
-class Plan:
+class CallPlan:
     """The precomputed steps of one collective call. Its description, ``text``, must be the same on all ranks."""
 
     text: str
-    rounds: list[Round] = field(default_factory=list)
+    rounds: list[TransferRound] = field(default_factory=list)
     homes: list[Array | None] = field(default_factory=list)  # each buffer's view in the heap, or None
     scattered: list[int] = field(default_factory=list)  # indices of non-contiguous buffers, to be copied back
     nbytes: int = 0
@@ -84,7 +84,7 @@ class Plan:
 
 def make_plan(
     region: Region, rank: int, name: str, argument: str | int, places: list[Place], parity: int, purpose: str = ""
-) -> Plan:
+) -> CallPlan:
     """Plan an all_reduce (``argument`` is the op) or a broadcast (``argument`` is the root)."""
     layout = _lay_out(region, places, parity)
     if isinstance(argument, int):
@@ -95,7 +95,7 @@ def make_plan(
     for offset, shape, dtype in places:
         at = f" at heap byte {offset}" if offset >= 0 and not layout.small else ""
         buffers.append(f"{name_of(dtype)}{list(shape)}{at}")
-    return Plan(
+    return CallPlan(
         (purpose or f"{name}({argument})") + (f" of {' + '.join(buffers)}" if buffers else ""),
         rounds,
         homes=[arrays_of(d).view(region.memory, home + at, s.numel()) if at >= 0 else None for at, s, d in places],
@@ -114,7 +114,7 @@ class CachedCall(NamedTuple):
         second_sync: Whether the ranks must synchronize again after that work.
     """
 
-    plan: Plan
+    plan: CallPlan
     signature: int
     my_signature: int  # index of the word that holds our signature
     stage: memoryview
@@ -146,7 +146,7 @@ def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> Cache
     arrays, heap, nbytes = arrays_of(dtype), region.heap(rank) + offset, shape.numel() * dtype.itemsize
     memory, controls = memoryview(region.memory), [region.control(r) // 8 for r in range(region.world)]
 
-    def combining(block: Block) -> Callable[[], object]:
+    def combining(block: BlockReduction) -> Callable[[], object]:
         if len(block.parts) == 2 and (add := arrays.add_two(op)) is not None:
             first, second = block.parts
             return functools.partial(add, first, second, block.mine)
@@ -245,28 +245,28 @@ def _pack(places: dict[int, Place], room: int) -> list[list[_Stream]]:
     return rounds
 
 
-def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[Round]:
+def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[TransferRound]:
     rounds = []
     for streams in layout.rounds:
-        now = Round(second_sync=not layout.small)
+        now = TransferRound(second_sync=not layout.small)
         for stream in streams:
             arrays, staged = arrays_of(stream.dtype), stream.views(region, layout.area)
             if layout.small:  # each rank reduces everything into private memory
                 result = arrays.empty(stream.numel)
-                now.blocks.append(Block(arrays.combine(op), staged, result, arrays.copy, ()))
+                now.blocks.append(BlockReduction(arrays.combine(op), staged, result, arrays.copy, ()))
             else:
                 result = staged[rank]
                 now.blocks += _chunk_blocks(staged, rank, stream.dtype, op)
             for buffer, part, at in stream.pieces:
-                now.fill.append(Copy(arrays.copy, buffer, part, staged[rank][at]))
-                now.drain.append(Copy(arrays.copy, buffer, part, result[at]))
+                now.fill.append(StagedCopy(arrays.copy, buffer, part, staged[rank][at]))
+                now.drain.append(StagedCopy(arrays.copy, buffer, part, result[at]))
         rounds.append(now)
     for stream in layout.at_home:
         rounds[0].blocks += _chunk_blocks(stream.views(region, region.heap), rank, stream.dtype, op)
     return rounds
 
 
-def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) -> list[Block]:
+def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) -> list[BlockReduction]:
     """Plan the reduction of this rank's chunk of the data, as a list of cache-sized blocks."""
     numel, world, per_line = len(views[0]), len(views), LINE // dtype.itemsize
     lines, step = -(-numel // per_line), BLOCK // dtype.itemsize
@@ -275,20 +275,20 @@ def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) ->
     for start in range(first, last, step):
         parts = [view[start : min(start + step, last)] for view in views]
         theirs = [part for r, part in enumerate(parts) if r != rank]
-        blocks.append(Block(arrays.combine(op), parts, parts[rank], arrays.copy, theirs))
+        blocks.append(BlockReduction(arrays.combine(op), parts, parts[rank], arrays.copy, theirs))
     return blocks
 
 
-def _broadcast_rounds(region: Region, rank: int, layout: _Layout, root: int) -> list[Round]:
+def _broadcast_rounds(region: Region, rank: int, layout: _Layout, root: int) -> list[TransferRound]:
     rounds = []
     for streams in layout.rounds:
-        now = Round(second_sync=not layout.small)
+        now = TransferRound(second_sync=not layout.small)
         for stream in streams:
             copy, staged = arrays_of(stream.dtype).copy, stream.views(region, layout.area)[root]
-            copies = [Copy(copy, buffer, part, staged[at]) for buffer, part, at in stream.pieces]
+            copies = [StagedCopy(copy, buffer, part, staged[at]) for buffer, part, at in stream.pieces]
             (now.fill if rank == root else now.take).extend(copies)
         rounds.append(now)
     for stream in layout.at_home if rank != root else ():
         copy, whole = arrays_of(stream.dtype).copy, stream.views(region, region.heap)[root]
-        rounds[0].take += [Copy(copy, buffer, part, whole) for buffer, part, _ in stream.pieces]
+        rounds[0].take += [StagedCopy(copy, buffer, part, whole) for buffer, part, _ in stream.pieces]
     return rounds

@@ -14,7 +14,7 @@ import msgspec
 
 from weft.comm.call_site import call_site
 from weft.comm.link import Traffic, name_ranks, timeout_error
-from weft.comm.shm.plan import Plan
+from weft.comm.shm.plan import CallPlan
 from weft.comm.shm.region import (
     ARRIVED,
     BROKEN,
@@ -62,8 +62,8 @@ class RankSync:
         self._words[self.mine + PID] = os.getpid()
         self._spins = SPINS if region.world <= usable_cores() else 0
         self.calls = self.count = self.passed = 0
-        self.now = Plan("no call")
-        self.published_calls: list[Plan | None] = [None, None]
+        self.now = CallPlan("no call")
+        self.published_calls: list[CallPlan | None] = [None, None]
         self.interruption: CommError | None = None
         self._limit_s, self._deadline = deadline_s, 0.0
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from weft.comm.shm.arrays import BLOCK, Array, arrays_of, flat_of
-from weft.comm.shm.plan import Plan
+from weft.comm.shm.plan import CallPlan
 from weft.comm.shm.region import BROKEN, LENGTH, SCRATCH, SLOT, Region
 from weft.comm.shm.sync import RankSync
 
@@ -21,7 +21,7 @@ class Transfers:
     def __init__(self, region: Region, rank: int, ranks: RankSync) -> None:
         self._region, self._rank, self._ranks, self._words = region, rank, ranks, region.words
 
-    def reduce_or_broadcast(self, plan: Plan, arrays: list[Array]) -> None:
+    def reduce_or_broadcast(self, plan: CallPlan, arrays: list[Array]) -> None:
         words, sync = self._words, self._ranks.begin_call
         for now in plan.rounds:
             for copy, buffer, part, stage in now.fill:
@@ -41,7 +41,7 @@ class Transfers:
             for copy, buffer, part, stage in now.drain:
                 copy(arrays[buffer][part], stage)
 
-    def gather(self, plan: Plan, data: Array, dtype: torch.dtype, length: int, row: int) -> list[tuple[int, Array]]:
+    def gather(self, plan: CallPlan, data: Array, dtype: torch.dtype, length: int, row: int) -> list[tuple[int, Array]]:
         """All-gather the flat array ``data``, whose size may differ between ranks.
 
         Args:
@@ -76,7 +76,7 @@ class Transfers:
             self._ranks.sync()
         return list(zip(lengths, gathered, strict=True))
 
-    def gather_into(self, plan: Plan, whole: torch.Tensor, mine: torch.Tensor) -> None:
+    def gather_into(self, plan: CallPlan, whole: torch.Tensor, mine: torch.Tensor) -> None:
         arrays, memory, nbytes = arrays_of(mine.dtype), self._region.memory, mine.nbytes
         rows, data = [flat_of(row) for row in whole], flat_of(mine)
         area, room, second_sync = self._area(nbytes)
@@ -94,7 +94,7 @@ class Transfers:
                 self._ranks.sync()
             sync = self._ranks.sync
 
-    def reduce_scatter(self, plan: Plan, mine: torch.Tensor, given: torch.Tensor) -> None:
+    def reduce_scatter(self, plan: CallPlan, mine: torch.Tensor, given: torch.Tensor) -> None:
         """Reduce-scatter ``given`` into ``mine``. Summing in rank order gives the same result as an all-reduce."""
         arrays, memory, size = arrays_of(mine.dtype), self._region.memory, mine.element_size()
         rows, result = [flat_of(row) for row in given], flat_of(mine)

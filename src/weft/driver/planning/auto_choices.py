@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.clusters.temporary_workers import call_all
-from weft.codecs.selection import Choice, ExchangeOption, LinkRow, Probe, choose
+from weft.codecs.selection import CodecChoice, ExchangeOption, LinkRow, Probe, choose
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
 from weft.comm.link_benchmark import HEAP_BYTES
 from weft.config import Config, Measurements
@@ -222,9 +222,9 @@ def resolve(
     # Choose the codec, and record everything for a later resume.
     interval_s = facts.step_s / pattern.costs.exchanges_per_step(facts, config)
     if kept_codec:
-        choice = Choice(kept_codec, why_kept)
+        choice = CodecChoice(kept_codec, why_kept)
     elif not auto_codec:
-        choice = Choice("", "")
+        choice = CodecChoice("", "")
     else:
         choice = choose(results.ways[0], results.ways[1:], speed, sum(facts.gradient_bytes.values()), interval_s)
     measured = replace(
@@ -368,7 +368,7 @@ def survey(config: Config, session: Session, observer: Observer, progress: Calla
     uncompressed, *ways = results.ways
     allowed = [option for option in ways if option.compress in candidates]
     if transport in SAME_MEMORY:
-        choice = Choice(NONE, "compression does not help on one host")
+        choice = CodecChoice(NONE, "compression does not help on one host")
     else:
         choice = choose(uncompressed, allowed, results.links[-1].speed, nbytes, facts.step_s)
     return Probe(

@@ -12,8 +12,6 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.patterns.tolerances import base_tolerance
 
-TOLERANCES = {"float64": base_tolerance("cpu", "float64")}
-GPU_TOLERANCES = {"float32": base_tolerance("gpu", "float32")}
 GRADIENTS, PARAMETERS = "gradients", "parameters"  # the prefixes of the files that the workers record
 
 

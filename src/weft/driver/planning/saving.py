@@ -51,7 +51,7 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     """Choose the way to save. ``used_bytes`` is the memory that the run's processes are predicted to need."""
     recovery = pattern.recovery
     writers = len({recovery.writer_for(rank) for rank in range(config.workers)})
-    nbytes = sum(each.nbytes for each in facts.params) + sum(each.nbytes for each in facts.buffers)
+    nbytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
     nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
     in_memory = has_launcher and (not facts.memory_left or used_bytes + 2 * nbytes <= facts.memory_left)

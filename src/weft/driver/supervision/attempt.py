@@ -32,10 +32,10 @@ from weft.driver.supervision.join_listener import Hello
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
-from weft.driver.supervision.run_log import RunLog
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.patterns.base import enumerate_processes
+from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.utils.shell_commands import weft_command
 
@@ -76,9 +76,12 @@ class Attempt:
     """
 
     def __init__(self, run: Run, number: int, found: NewestCheckpoint | None, failed_s: float | None = None) -> None:
-        prepared, config = run.prepared, run.prepared.config
+        prepared = run.prepared
+        config = run.prepared.config
         roles = prepared.pattern.roles(config.workers)
-        self.run, self.found, self.failed_s = run, found, failed_s
+        self.run = run
+        self.found = found
+        self.failed_s = failed_s
         self.job = Job(
             config=config if number == 0 else msgspec.structs.replace(config, faults=[]),
             run_dir=str(run.folder.path),

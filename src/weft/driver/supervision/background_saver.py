@@ -17,9 +17,9 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, sk
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.host_copy import HostCopy
 from weft.driver.supervision.run_copy import update_copy
-from weft.driver.supervision.run_log import RunLog
 from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
+from weft.report.run_log import RunLog
 from weft.resilience.checkpoint_copies import stage_checkpoint, verified_manifest, write_snapshot
 from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
 from weft.resilience.disk import writing

@@ -38,7 +38,7 @@ class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str  # the run's name
 
 
-class Seat(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Reservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The reply of a synchronous run, whose launcher runs one more worker while the client stays connected."""
 
     member: int
@@ -93,7 +93,7 @@ class JoinServer:
     """The server that admits joining workers, up to ``most`` workers in total, and relays their events."""
 
     def __init__(self, address: tuple[str, int], insecure: bool, most: int, key: str = "") -> None:
-        self.entrance = JoinListener(address, insecure, key)
+        self.listener = JoinListener(address, insecure, key)
         self.most = most
         self.joined: dict[int, JoinedWorker] = {}
         self.left: set[int] = set()  # workers that left at their user's request
@@ -102,7 +102,7 @@ class JoinServer:
 
     @property
     def address(self) -> str:
-        return self.entrance.address
+        return self.listener.address
 
     def open(self, offer: Offer) -> None:
         """Start admitting workers."""
@@ -119,14 +119,14 @@ class JoinServer:
     def close(self) -> None:
         for joined in self.joined.values():
             joined.pipe.close()
-        self.entrance.close()
+        self.listener.close()
 
     def poll(self) -> list[tuple[Hello, JoinedWorker] | SessionEvent]:
         """Return the newly admitted workers and the events of those already admitted, without blocking."""
-        asking = self.entrance.poll()  # poll first, so that a worker that left before these requests frees its place
+        asking = self.listener.poll()  # poll first, so that a worker that left before these requests frees its place
         events: list[tuple[Hello, JoinedWorker] | SessionEvent] = []
         for joined in list(self.joined.values()):
-            events += self._hear(joined)
+            events += self._read_events(joined)
         change = -sum(isinstance(event, Exited) for event in events)
         for pipe, hello in asking:
             if (refusal := self._refusal(hello, change)) is not None:
@@ -179,11 +179,11 @@ class JoinServer:
             return Refusal(f"the run trains {config.task.name}, but this client passed {hello.task}.")
         return None
 
-    def _hear(self, joined: JoinedWorker) -> list[SessionEvent]:
+    def _read_events(self, joined: JoinedWorker) -> list[SessionEvent]:
         events: list[SessionEvent] = []
         try:
-            said = joined.pipe.read() if joined.pipe.ready(0) else []
-            events.extend(self._translate(joined, msgspec.convert(each, WorkerMessage)) for each in said)
+            message = joined.pipe.read() if joined.pipe.ready(0) else []
+            events.extend(self._translate(joined, msgspec.convert(each, WorkerMessage)) for each in message)
         except (Closed, msgspec.ValidationError):
             events += self._lose(joined)
         return events
@@ -264,4 +264,4 @@ def open_join_server(prepared: Prepared) -> Iterator[JoinServer | None]:
 
 
 def tell(pipe: Pipe, what: Mapping[Literal["place", "seat", "over"], msgspec.Struct]) -> None:
-    pipe.send({kind: msgspec.to_builtins(said) for kind, said in what.items()})
+    pipe.send({kind: msgspec.to_builtins(message) for kind, message in what.items()})

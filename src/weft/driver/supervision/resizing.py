@@ -14,11 +14,11 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.resume_request import resumed_config
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
-from weft.driver.supervision.join_server import EndNotice, Seat, tell
-from weft.driver.supervision.run_log import RunLog
+from weft.driver.supervision.join_server import EndNotice, Reservation, tell
 from weft.driver.validation import MAX_PROCESSES, join_address
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
+from weft.report.run_log import RunLog
 from weft.utils.shell_commands import weft_command
 
 POLL_S = 0.1
@@ -28,7 +28,7 @@ JOIN_WAITS = 60  # a run with too few workers waits this many times --deadline f
 class Resizer:
     """Tracks how many workers a run can have, and plans the run for that number.
 
-    On one host, ``weft join`` adds a seat for as long as it stays connected, and the launcher starts the worker. On
+    On one host, ``weft join`` reserves a worker while it stays connected, and the launcher starts that worker. On
     several, the size follows the agents that are connected.
     """
 
@@ -37,14 +37,14 @@ class Resizer:
     ) -> None:
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
-        self.seats: list[Pipe] = []
+        self.reservations: list[Pipe] = []
         self._rejected: dict[int, str] = {}  # the sizes that the pattern's layout does not allow, with the reason
         self._configs: dict[int, Config] = {}
         self._why = ""
 
     @property
     def capacity(self) -> int:
-        return min(self.own + len(self.seats), self.session.capacity, MAX_PROCESSES)
+        return min(self.own + len(self.reservations), self.session.capacity, MAX_PROCESSES)
 
     def is_due(self, workers: int) -> bool:
         """Return True if a run with ``workers`` must be planned again, for another size or for other hosts."""
@@ -60,12 +60,14 @@ class Resizer:
 
     def lose_worker(self, workers: int, why: str) -> None:
         """Give up one of the current ``workers``."""
-        self.own, self._why = workers - 1 - len(self.seats), why
+        self.own, self._why = workers - 1 - len(self.reservations), why
 
     def poll(self) -> None:
-        """Admit the clients that ask to join, and free the seats of those that have left."""
-        for pipe in [pipe for pipe in self.seats if pipe.ready(0)]:  # a client sends nothing until it disconnects
-            self.seats.remove(pipe)
+        """Admit the clients that ask to join, and free the reservations of those that have left."""
+        for pipe in [
+            pipe for pipe in self.reservations if pipe.ready(0)
+        ]:  # a client sends nothing until it disconnects
+            self.reservations.remove(pipe)
             pipe.close()
             self._why = "a worker left"
         for pipe, hello in self.listener.poll() if self.listener is not None else ():
@@ -75,9 +77,9 @@ class Resizer:
                 )
                 continue
             with contextlib.suppress(Closed):
-                tell(pipe, {"seat": Seat(self.capacity, self.folder.path.name)})
+                tell(pipe, {"seat": Reservation(self.capacity, self.folder.path.name)})
                 self.log.tell("joined", member=self.capacity, host=hello.host)
-                self.seats.append(pipe)
+                self.reservations.append(pipe)
                 self._why = "a worker joined"
                 if self.capacity >= self.config.min_workers and not self._config_for(self.capacity):
                     self._warn(self.capacity)
@@ -90,7 +92,7 @@ class Resizer:
             self._why = self.session.change or self._why
             assert config is not None
             try:
-                prepared = prepare(config, self.session, Silent(), self.folder, found)
+                prepared = prepare(config, self.session, SilentObserver(), self.folder, found)
             except (ConfigError, DataError, TaskError) as error:
                 self._rejected[size] = error.message
                 self._warn(size)
@@ -163,7 +165,7 @@ def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: R
         yield resizer
         over = EndNotice("it has finished")
     finally:
-        for pipe in resizer.seats:
+        for pipe in resizer.reservations:
             with contextlib.suppress(Closed):
                 tell(pipe, {"over": over})
             pipe.close()

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from weft.config import RunFolder, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.bottleneck import RunSetup, diagnose
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
+from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.summary import RESULT_KEYS
-from weft.report.totals import Totals as Totals
+from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
 from weft.task import Task
 
@@ -127,7 +127,7 @@ class RunResult:
         return cls(metrics=values, **own)
 
 
-def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
+def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
     metrics, best, privacy = (dict(totals.latest_values.get(kind, {})) for kind in ("eval", "best", "privacy"))
     loss = metrics.pop("loss", math.nan)
     return RunResult(
@@ -153,7 +153,7 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
     )
 
 
-def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
+def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
     config = prepared.config
     if prepared.pattern.workload.has_remote_data:  # the server does not see how the sites spend their time
         return ""

@@ -19,10 +19,11 @@ from weft.driver.supervision.failures import FailedAttempt, error_of, log_failur
 from weft.driver.supervision.join_server import EndNotice, open_join_server
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.restarts import RestartLimit
-from weft.driver.supervision.results import RunResult, Totals, result_of
-from weft.driver.supervision.run_log import RunLog
+from weft.driver.supervision.results import RunResult, result_of
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
 from weft.report.exporters import Observer
+from weft.report.run_log import RunLog
+from weft.report.totals import RunTotals
 
 
 def supervise(
@@ -38,8 +39,9 @@ def supervise(
     ``found`` is the checkpoint to resume from, if any. Raises MemberFailed if a process fails and the run cannot be
     restarted, and Interrupted if the user stops it.
     """
-    config, started = prepared.config, time.monotonic()
-    totals = Totals(prepared.total_steps, prepared.pattern.leader(config.workers))
+    config = prepared.config
+    started = time.monotonic()
+    totals = RunTotals(prepared.total_steps, prepared.pattern.leader(config.workers))
     with RunLog(folder, observer, totals) as log:
         log_plan(prepared, log)
         interrupts.training = True
@@ -55,7 +57,8 @@ def supervise(
                 log.restore_history(found.step)
                 log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
             try:
-                run, signals = train(run, found), interrupts.count
+                run = train(run, found)
+                signals = interrupts.count
             except WeftError:
                 if interrupts.count < 2:
                     with contextlib.suppress(CheckpointError):
@@ -107,7 +110,10 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
 
     Raises MemberFailed if the run cannot be restarted.
     """
-    totals, log, resizer, workers = run.log.totals, run.log, run.resizer, run.prepared.config.workers
+    totals = run.log.totals
+    log = run.log
+    resizer = run.resizer
+    workers = run.prepared.config.workers
     log_failure(failed, run.folder, log)
     first = failed.culprit
     if first.host and first.kind in ("DataError", "FileNotFoundError") and not (totals.step or run.saver.newest_step()):
@@ -140,7 +146,8 @@ def check_finished(run: Run) -> None:
 
     The error is Paused for a planned pause, Interrupted if the user stopped the run, and MemberFailed otherwise.
     """
-    step, total = run.log.totals.step, run.prepared.total_steps
+    step = run.log.totals.step
+    total = run.prepared.total_steps
     if step >= total or run.log.totals.ended_early:
         return
     if 0 < run.pause_at <= step:

@@ -7,7 +7,7 @@ all-reduce carries each rank's loss, weight and stop flag, so that all ranks agr
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 from weft.aggregate.combine import Combine
@@ -25,11 +25,12 @@ from weft.patterns.aspects import (
     Recovery,
     tail_numel,
 )
-from weft.patterns.base import Group, Pattern, Role
+from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm, why_codec_not_equivalent
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
+from weft.utils.fields import option_field
 
 CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it
 
@@ -113,40 +114,26 @@ class AllReduce(Pattern):
         "how combined": "mean weighted by examples, summed in rank order",
     }
 
-    accumulate: int = field(
-        default=1,
-        metadata={"doc": "Number of micro-batches per step. More use less memory and give the same result."},
+    accumulate: int = option_field(
+        1, "Number of micro-batches per step. More use less memory and give the same result."
     )
-    clip_norm: float | None = field(default=None, metadata={"doc": "Maximum global L2 norm of the averaged gradient."})
-    autocast: Literal["none", "bf16"] = field(
-        default="none", metadata={"doc": "Use bfloat16 autocast for the forward pass."}
-    )
+    clip_norm: float | None = option_field(None, "Maximum global L2 norm of the averaged gradient.")
+    autocast: Literal["none", "bf16"] = option_field("none", "Use bfloat16 autocast for the forward pass.")
 
-    compress: str = field(default=NONE, metadata={"doc": f"Gradient compression: none, auto, {', '.join(usages())}."})
+    compress: str = option_field(NONE, f"Gradient compression: none, auto, {', '.join(usages())}.")
 
-    combine: Combine = field(
-        default=Combine(),
-        metadata={
-            "doc": (
-                "Robust aggregation rule that replaces the mean, to tolerate Byzantine workers. Configure it with "
-                "combine.f= and so on."
-            )
-        },
+    combine: Combine = option_field(
+        Combine(),
+        "Robust aggregation rule that replaces the mean, to tolerate Byzantine workers. Configure it with "
+        "combine.f= and so on.",
     )
-    shared_step: Literal["auto", "on", "off"] = field(
-        default="auto",
-        metadata={
-            "doc": "Keep the parameters in shared memory, and let each worker on the host update one slice of them."
-        },
+    shared_step: Literal["auto", "on", "off"] = option_field(
+        "auto", "Keep the parameters in shared memory, and let each worker on the host update one slice of them."
     )
-    overlap: Literal["auto", "on", "off"] = field(
-        default="auto",
-        metadata={
-            "doc": (
-                "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
-                "several hosts or on GPUs."
-            )
-        },
+    overlap: Literal["auto", "on", "off"] = option_field(
+        "auto",
+        "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
+        "several hosts or on GPUs.",
     )
 
     def __post_init__(self) -> None:
@@ -303,7 +290,7 @@ class AllReduce(Pattern):
             members=f"{workers} workers with shared parameters", transport=transport, bytes_per_step=nbytes, what=what
         )
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         (group,) = super().groups(facts, workers)
         if self.shared_step == "off" or self.compress != NONE or facts.allreduce.why_not_shared_step:
             return [group]
@@ -386,14 +373,14 @@ class AllReduceCosts(CostModel[AllReduce]):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
         parts = self.optimizer_shards(facts, workers, transport)
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1
         kept = {"error feedback": CompressionPlan(pattern.compress, facts).kept_bytes()} if compressed else {}
         return (
             kept
             | {
-                "parameters": sum(p.nbytes for p in facts.params) - trained + trained // parts,
+                "parameters": facts.param_bytes - trained + trained // parts,
                 "gradients": copies * trained,
                 "optimizer": facts.optimizer.state_bytes // parts,
                 "activations": facts.activation_bytes // pattern.accumulate,
@@ -407,7 +394,7 @@ class AllReduceRecovery(Recovery[AllReduce]):
     takes_snapshots = True
 
     def byzantine_tolerance(self, config: Config) -> int:
-        return self.pattern.combine.bears(config.workers)
+        return self.pattern.combine.max_byzantine(config.workers)
 
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.compress != NONE or self.pattern.combine.robust else 0

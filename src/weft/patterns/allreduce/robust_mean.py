@@ -33,7 +33,7 @@ class RobustMean(GradientAllReduce):
     """
 
     def __init__(self, replica: Replica, link: Link, combine: Combine) -> None:
-        self.combine, self.liars = combine, ByzantineWorkers.among_workers(replica.ctx.config)
+        self.combine, self.attackers = combine, ByzantineWorkers.among_workers(replica.ctx.config)
         super().__init__(replica, link)
         if combine.robust:
             self.writers = range(link.world)
@@ -60,7 +60,7 @@ class RobustMean(GradientAllReduce):
             # At the end of an epoch, too few workers have examples to identify Byzantine ones.
             torch._foreach_zero_(self.flat.buffers)
             return
-        believed = self.liars.apply_attack(sent)
+        believed = self.attackers.apply_attack(sent)
         known = len(sent) - len(believed)
         if len(believed) < self.combine.least_without(known):
             raise TaskError(

@@ -238,7 +238,7 @@ class SharedStepAllReduce(GradientAllReduce):
                 p = self.replica.params[name]
                 yield name, flat[start : start + p.numel()].view(p.shape)
 
-    def parameters(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         """Wait until every rank has updated its slice."""
         self.link.barrier()
 

@@ -8,9 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from weft.codecs.base import Codec, Keys
+from weft.codecs.base import Codec, CodecKeys
 from weft.codecs.factory import build_codec, preload_kernels
-from weft.codecs.spec import NONE, Spec, is_compressed, parse
+from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
 from weft.data.seeding import key_int
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
@@ -41,7 +41,7 @@ class ClientCompression:
     def __init__(
         self,
         params: Mapping[str, nn.Parameter],
-        spec: Spec,
+        spec: CodecSpec,
         excluded: Collection[str] = (),
         *,
         seed: int,
@@ -72,7 +72,7 @@ class ClientCompression:
             number: The zero-based round number.
             client: The sending client, or None if the server is the sender.
         """
-        keys = Keys(self.seed, number, SERVER if client is None else client + 1)
+        keys = CodecKeys(self.seed, number, SERVER if client is None else client + 1)
         residuals = None if self.unsent is None or client is None else self.unsent.get(client, self.zeros)
         new_residuals, self.payloads = [], []
         for k, part in enumerate(self.parts):
@@ -91,7 +91,7 @@ class ClientCompression:
 
     def receive(self, payloads: Sequence[Tensor], tensors: Sequence[Tensor], number: int, client: int | None) -> None:
         """Decode the ``payloads`` that ``transmit`` produced on another machine. Raise ValueError for a bad size."""
-        keys = Keys(self.seed, number, SERVER if client is None else client + 1)
+        keys = CodecKeys(self.seed, number, SERVER if client is None else client + 1)
         for part, payload, like in zip(self.parts, payloads, self.zeros, strict=True):
             self._warm_up(part, number)
             if payload.dim() != 1 or payload.nbytes != part.codec.nbytes(like.numel(), like.itemsize):
@@ -109,7 +109,7 @@ class ClientCompression:
         return updates
 
 
-def _decode(codec: Codec, payload: Tensor, keys: Keys, flat: Tensor, tensors: Sequence[Tensor]) -> None:
+def _decode(codec: Codec, payload: Tensor, keys: CodecKeys, flat: Tensor, tensors: Sequence[Tensor]) -> None:
     """Decode ``payload`` into ``tensors``, using ``flat`` as scratch memory."""
     codec.decode(payload, flat, keys)
     for tensor, values in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):

@@ -18,7 +18,7 @@ from weft.patterns.federated.pattern import Federated, FederatedRecovery
 from weft.patterns.federated.report import about_privacy
 from weft.patterns.federated.rounds import client_traffic
 from weft.patterns.federated.settings import PRIVATE_EPOCHS, FederatedOptions
-from weft.patterns.report_sections import Section, Table
+from weft.patterns.report_sections import ReportTable, Section
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class DeployedFederated(Federated):
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         events = [event for event in events if event.kind in ("privacy", "participation")]
         counts = [event.values["updates"] for event in events if event.kind == "participation"]
-        table = Table(("site", "updates used"), list(counts[-1].items()) if counts else [])
+        table = ReportTable(("site", "updates used"), list(counts[-1].items()) if counts else [])
         text = "Validation metrics are the mean of the metrics that sites share, weighted by their examples."
         return [*about_privacy(events), Section("Sites", text, tables=[table])]
 
@@ -154,7 +154,7 @@ class DeployedCosts(CostModel[DeployedFederated]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         trained, sites = sum(facts.gradient_bytes.values()), len(facts.federated.sites)
-        return {"parameters": sum(p.nbytes for p in facts.params) + 2 * trained, "messages": 2 * sites * trained}
+        return {"parameters": facts.param_bytes + 2 * trained, "messages": 2 * sites * trained}
 
 
 class DeployedWorkload(Workload[DeployedFederated]):

@@ -12,7 +12,7 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
@@ -20,6 +20,7 @@ import numpy as np
 from weft.data.seeding import keyed
 from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
+from weft.utils.fields import option_field
 
 DAY_S, HOUR_S = 86400.0, 3600.0
 POLL_INTERVAL_S = 600.0  # the interval at which the server polls for available devices
@@ -54,28 +55,18 @@ class Devices:
 
     presets: ClassVar[Mapping[str, Devices]]
 
-    kind: Literal["none", "phones", "silos"] = field(
-        default="none",
-        metadata={"doc": "Device type: phones (slow, uneven, available for part of the day) or silos (one per site)."},
+    kind: Literal["none", "phones", "silos"] = option_field(
+        "none", "Device type: phones (slow, uneven, available for part of the day) or silos (one per site)."
     )
-    example_s: float = field(default=0.0, metadata={"doc": "Seconds of training per example on the median device."})
-    mbit: float = field(default=1.0, metadata={"doc": "Bandwidth of the median device in each direction, in Mbit/s."})
-    spread: float = field(
-        default=0.0, metadata={"doc": ("Standard deviation of log speed and log bandwidth across devices.")}
-    )
-    available: float = field(default=1.0, metadata={"doc": "Fraction of the day during which a device is available."})
-    leaves: float = field(
-        default=0.0, metadata={"doc": ("Fraction of selected clients that disconnect before reporting.")}
-    )
-    over: float = field(default=1.0, metadata={"doc": "Clients selected per required client in synchronous rounds."})
-    deadline_s: float = field(
-        default=0.0, metadata={"doc": "Seconds before a client is dropped. 0 waits until enough have reported."}
-    )
-    trace: str = field(
-        default="",
-        metadata={
-            "doc": "CSV file of availability windows with the columns client, from, to (hours). Replaces `available`."
-        },
+    example_s: float = option_field(0.0, "Seconds of training per example on the median device.")
+    mbit: float = option_field(1.0, "Bandwidth of the median device in each direction, in Mbit/s.")
+    spread: float = option_field(0.0, "Standard deviation of log speed and log bandwidth across devices.")
+    available: float = option_field(1.0, "Fraction of the day during which a device is available.")
+    leaves: float = option_field(0.0, "Fraction of selected clients that disconnect before reporting.")
+    over: float = option_field(1.0, "Clients selected per required client in synchronous rounds.")
+    deadline_s: float = option_field(0.0, "Seconds before a client is dropped. 0 waits until enough have reported.")
+    trace: str = option_field(
+        "", "CSV file of availability windows with the columns client, from, to (hours). Replaces `available`."
     )
 
     def __post_init__(self) -> None:

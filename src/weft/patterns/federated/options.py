@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from weft.errors import ConfigError, Incompatible
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -33,14 +34,11 @@ class Server:
 
     presets: ClassVar[Mapping[str, Server]]
 
-    rule: Literal["sgd", "adam", "yogi", "adagrad"] = field(default="sgd", metadata={"doc": "Server optimizer."})
-    lr: float = field(default=1.0, metadata={"doc": "Server learning rate. sgd with 1 is plain averaging."})
-    momentum: float = field(default=0.0, metadata={"doc": "Server momentum (beta1 for the adaptive optimizers)."})
-    beta2: float = field(default=0.99, metadata={"doc": "Decay rate of the second moment, for adam and yogi."})
-    tau: float = field(
-        default=1e-3,
-        metadata={"doc": ("Added to the square root of the second moment. Larger values are less adaptive.")},
-    )
+    rule: Literal["sgd", "adam", "yogi", "adagrad"] = option_field("sgd", "Server optimizer.")
+    lr: float = option_field(1.0, "Server learning rate. sgd with 1 is plain averaging.")
+    momentum: float = option_field(0.0, "Server momentum (beta1 for the adaptive optimizers).")
+    beta2: float = option_field(0.99, "Decay rate of the second moment, for adam and yogi.")
+    tau: float = option_field(1e-3, "Added to the square root of the second moment. Larger values are less adaptive.")
 
     def __post_init__(self) -> None:
         for name, value in (("lr", self.lr), ("tau", self.tau)):
@@ -99,19 +97,13 @@ class Personal:
     presets: ClassVar[Mapping[str, Personal]]
     papers: ClassVar[Mapping[str, str]] = {"norms": "FedBN", "head": "FedPer", "ditto": "Ditto", "tune": "fine-tuned"}
 
-    rule: Literal["none", "tune", "norms", "head", "ditto"] = field(
-        default="none",
-        metadata={
-            "doc": (
-                "tune fine-tunes the global model before evaluation, norms and head keep those layers on the client, "
-                "and ditto trains a separate model per client."
-            )
-        },
+    rule: Literal["none", "tune", "norms", "head", "ditto"] = option_field(
+        "none",
+        "tune fine-tunes the global model before evaluation, norms and head keep those layers on the client, "
+        "and ditto trains a separate model per client.",
     )
-    epochs: int = field(default=1, metadata={"doc": "Fine-tuning epochs on the client's examples, for tune."})
-    pull: float = field(
-        default=0.1, metadata={"doc": "Strength of the proximal term toward the global model (lambda), for ditto."}
-    )
+    epochs: int = option_field(1, "Fine-tuning epochs on the client's examples, for tune.")
+    pull: float = option_field(0.1, "Strength of the proximal term toward the global model (lambda), for ditto.")
 
     def __post_init__(self) -> None:
         if self.epochs < 1:

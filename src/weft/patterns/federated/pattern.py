@@ -47,7 +47,7 @@ from weft.patterns.aspects import (
     Workload,
     tail_numel,
 )
-from weft.patterns.base import Group, Role
+from weft.patterns.base import CommGroup, Role
 from weft.patterns.facts import Facts
 from weft.patterns.federated import privacy_plan
 from weft.patterns.federated.forecast import first_rounds, forecast
@@ -202,10 +202,10 @@ class Federated(FederatedOptions):
             "allreduce instead)"
         )
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         (group,) = super().groups(facts, workers)
         nbytes = group.nbytes * (1 + self.corrects_drift)
-        return [Group(group.name, group.members, nbytes)]
+        return [CommGroup(group.name, group.members, nbytes)]
 
     def why_sequential(self, facts: Facts, rounds: int) -> str:
         """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
@@ -228,7 +228,7 @@ class Federated(FederatedOptions):
 
     def max_stacked_clients(self, facts: Facts) -> int:
         """Return the maximum number of clients that are trained in one vectorized group."""
-        each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
+        each = facts.trainable_bytes + facts.activation_bytes
         return max(1, min(self.clients_per_round(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
@@ -285,7 +285,7 @@ class FederatedCosts(CostModel[Federated]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
         stacked = (
             1
@@ -293,7 +293,7 @@ class FederatedCosts(CostModel[Federated]):
             else -(-pattern.max_stacked_clients(facts) // workers)
         )
         result = {
-            "parameters": sum(p.nbytes for p in facts.params) + trained,  # the model and the starting point
+            "parameters": facts.param_bytes + trained,  # the model and the starting point
             "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
             "clients": stacked * (trained * (1 + (stacked > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Literal
 
 from weft.errors import ConfigError, Incompatible
 from weft.privacy.accounting import Budget
+from weft.utils.fields import option_field
 
 MIN_SECURE_CLIENTS = 3  # with two, each could subtract its own update from the sum
 MAX_SECURE_CLIENTS = 256  # every pair of clients exchanges keys, so the work grows quadratically
@@ -36,12 +37,12 @@ class Privacy:
 
     presets: ClassVar[Mapping[str, Privacy]]
 
-    level: Literal["none", "example", "client"] = field(
-        default="none", metadata={"doc": "What is protected: each example (DP-SGD), or each client's whole dataset."}
+    level: Literal["none", "example", "client"] = option_field(
+        "none", "What is protected: each example (DP-SGD), or each client's whole dataset."
     )
-    epsilon: float = field(default=3.0, metadata={"doc": "Privacy budget of the whole run. Smaller is more private."})
-    delta: float = field(default=1e-5, metadata={"doc": "Failure probability. Keep it below 1 / number of records."})
-    clip: float = field(default=1.0, metadata={"doc": "Largest L2 norm of an example's gradient or a client's update."})
+    epsilon: float = option_field(3.0, "Privacy budget of the whole run. Smaller is more private.")
+    delta: float = option_field(1e-5, "Failure probability. Keep it below 1 / number of records.")
+    clip: float = option_field(1.0, "Largest L2 norm of an example's gradient or a client's update.")
 
     def __post_init__(self) -> None:
         if not self:
@@ -81,13 +82,9 @@ class Secure:
 
     presets: ClassVar[Mapping[str, Secure]]
 
-    enabled: bool = field(default=False, metadata={"doc": "Hide individual updates from the server."})
-    threshold: int = field(
-        default=0, metadata={"doc": "Clients that must complete a round. 0 selects the smallest majority."}
-    )
-    range: float = field(
-        default=64.0, metadata={"doc": "Largest absolute value in an update. The fixed-point step is range / 2**31."}
-    )
+    enabled: bool = option_field(False, "Hide individual updates from the server.")
+    threshold: int = option_field(0, "Clients that must complete a round. 0 selects the smallest majority.")
+    range: float = option_field(64.0, "Largest absolute value in an update. The fixed-point step is range / 2**31.")
 
     def __post_init__(self) -> None:
         if not self:

@@ -284,7 +284,7 @@ class FederatedReplica(Replica):
         if self.is_abandoned:
             total.weight = 1.0  # the exchange needs a positive weight, but the server will not step
         self.total_examples = 1.0
-        self.drawn = total.weight
+        self.local_weight = total.weight
         report.losses = [total.loss]
         report.weights = [total.weight]
         report.examples = self.selection.examples_in_round()

@@ -9,7 +9,7 @@ import numpy as np
 
 from weft.patterns.federated.device_simulation import HOUR_S, format_simulated_time
 from weft.patterns.federated.settings import FederatedOptions
-from weft.patterns.report_sections import Chart, Line, Section, Table
+from weft.patterns.report_sections import Chart, Line, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event
@@ -54,7 +54,7 @@ def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) ->
     lines = [Line("rounds per client", percent, times), Line("examples per client", percent, values["examples"])]
     title = "Participation and data size per client"
     charts = [Chart(title, "client percentile", lines, y_label="ratio to the mean")]
-    return [Section("Rounds", text + "The table shows totals over all clients.", charts, [Table(("", ""), rows)])]
+    return [Section("Rounds", text + "The table shows totals over all clients.", charts, [ReportTable(("", ""), rows)])]
 
 
 def about_clients(options: FederatedOptions, values: Mapping[str, Any] | None) -> Sequence[Section]:
@@ -71,4 +71,4 @@ def about_clients(options: FederatedOptions, values: Mapping[str, Any] | None) -
         charts.append(Chart(f"{name} per client", "client percentile", lines, y_label=name))
     columns = ("metric", "model", "min", "10th percentile", "median", "90th percentile", "max")
     text = f"Each of {len(values['clients'])} clients is evaluated on its own validation examples."
-    return [Section("Clients", text, charts, [Table(columns, rows)])]
+    return [Section("Clients", text, charts, [ReportTable(columns, rows)])]

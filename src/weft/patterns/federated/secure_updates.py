@@ -18,7 +18,7 @@ from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.privacy.noise import RandomStream
-from weft.privacy.secure_sum.primitives import Layout, RingVector, Terms
+from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 
 WIDE_RANGE = 2.0**31  # the largest loss, weight or buffer value; these have 64 bits, so their step is 2**-32
 HEADROOM = 1 - 2**-20  # leaves room for the rounding of all clients
@@ -44,7 +44,7 @@ class SecureUpdates:
         self.is_clipped = pattern.privacy.level == "client"
         self.rate = pattern.client_rate(clients) if self.is_clipped else 1.0
         self.range = 2 * pattern.privacy.clip if self.is_clipped else pattern.secure.range
-        self.layout = Layout(2 + sum(b.numel() for b in model.buffers), sum(p.numel() for p in model.params))
+        self.layout = RingLayout(2 + sum(b.numel() for b in model.buffers), sum(p.numel() for p in model.params))
 
     def terms(self, roster: Mapping[str, ec.EllipticCurvePublicKey], agreed: object) -> Terms:
         """Return the terms of a round, bound to the model that clients received and to the plain data ``agreed``.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from weft.aggregate.combine import Combine
@@ -13,6 +13,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 from weft.patterns.federated.privacy_options import Privacy, Secure
+from weft.utils.fields import option_field
 
 DEFAULT_CLIENTS = 10  # the default number of clients
 PRIVATE_EPOCHS = 20  # the longest default run under differential privacy, because longer runs need more noise
@@ -29,97 +30,63 @@ ROUNDS = 10  # the minimum number of rounds that the suggested options aim for
 
 @dataclass(frozen=True)
 class FederatedOptions(Pattern):
-    clients: int = field(
-        default=0,
-        metadata={
-            "doc": (
-                "Number of clients. Examples are split among them by --partition (random by default). 0 uses the "
-                f"task's client_of, or {DEFAULT_CLIENTS} clients."
-            )
-        },
+    clients: int = option_field(
+        0,
+        "Number of clients. Examples are split among them by --partition (random by default). 0 uses the "
+        f"task's client_of, or {DEFAULT_CLIENTS} clients.",
     )
-    sample: int = field(default=0, metadata={"doc": "Clients sampled per round. 0 selects all."})
-    buffer: int = field(
-        default=0,
-        metadata={
-            "doc": (
-                "Asynchronous rounds (FedBuff): `sample` clients train concurrently, and the server steps after this "
-                "many reports."
-            )
-        },
+    sample: int = option_field(0, "Clients sampled per round. 0 selects all.")
+    buffer: int = option_field(
+        0,
+        "Asynchronous rounds (FedBuff): `sample` clients train concurrently, and the server steps after this "
+        "many reports.",
     )
-    rounds: int = field(default=0, metadata={"doc": "Number of rounds. 0 derives it from --epochs or --steps."})
-    local_epochs: int = field(default=1, metadata={"doc": "Epochs that each client trains per round."})
-    local_steps: int = field(
-        default=0, metadata={"doc": ("Steps that each client takes per round, in place of local_epochs.")}
+    rounds: int = option_field(0, "Number of rounds. 0 derives it from --epochs or --steps.")
+    local_epochs: int = option_field(1, "Epochs that each client trains per round.")
+    local_steps: int = option_field(0, "Steps that each client takes per round, in place of local_epochs.")
+    stragglers: float = option_field(
+        0.0, "Fraction of a round's clients that complete only a random part of their steps."
     )
-    stragglers: float = field(
-        default=0.0, metadata={"doc": "Fraction of a round's clients that complete only a random part of their steps."}
+    partial: bool = option_field(
+        False, "Accept partial updates from stragglers, as in FedProx, instead of dropping them."
     )
-    partial: bool = field(
-        default=False,
-        metadata={"doc": ("Accept partial updates from stragglers, as in FedProx, instead of dropping them.")},
+    weights: Literal["auto", "examples", "uniform"] = option_field(
+        "auto",
+        "Weight clients by their examples (the task's num_examples) or uniformly. auto is uniform with a "
+        "robust rule or FedDyn, and by examples otherwise.",
     )
-    weights: Literal["auto", "examples", "uniform"] = field(
-        default="auto",
-        metadata={
-            "doc": (
-                "Weight clients by their examples (the task's num_examples) or uniformly. auto is uniform with a "
-                "robust rule or FedDyn, and by examples otherwise."
-            )
-        },
+    prox: float = option_field(
+        0.0, "Add prox/2 times the squared distance from the global model to the loss (FedProx)."
     )
-    prox: float = field(
-        default=0.0,
-        metadata={"doc": "Add prox/2 times the squared distance from the global model to the loss (FedProx)."},
+    control: bool = option_field(False, "Correct client drift with per-client control variates (SCAFFOLD).")
+    dynamic: float = option_field(
+        0.0, "Strength (alpha) of the FedDyn regularizer. Each client keeps a correction between rounds."
     )
-    control: bool = field(
-        default=False, metadata={"doc": "Correct client drift with per-client control variates (SCAFFOLD)."}
+    normalise: bool = option_field(False, "Normalize client updates by their number of local steps (FedNova).")
+    stack: Literal["auto", "on", "off"] = option_field(
+        "auto", "Vectorize training across clients. auto does so when it is possible and faster."
     )
-    dynamic: float = field(
-        default=0.0,
-        metadata={"doc": "Strength (alpha) of the FedDyn regularizer. Each client keeps a correction between rounds."},
+    compress: str = option_field(
+        NONE, f"Codec for client updates, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."
     )
-    normalise: bool = field(
-        default=False, metadata={"doc": "Normalize client updates by their number of local steps (FedNova)."}
+    compress_values: Literal["none", "bf16", "int8"] = option_field(
+        "none", "Codec for the parameters that clients receive. The server keeps full precision."
     )
-    stack: Literal["auto", "on", "off"] = field(
-        default="auto",
-        metadata={"doc": "Vectorize training across clients. auto does so when it is possible and faster."},
+    server: Server = option_field(
+        Server(), "Server optimizer, applied to the mean update. Set its fields with server.lr= etc."
     )
-    compress: str = field(
-        default=NONE,
-        metadata={"doc": f"Codec for client updates, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."},
+    combine: Combine = option_field(
+        Combine(), "Aggregation rule for Byzantine clients. Set its fields with combine.f= etc."
     )
-    compress_values: Literal["none", "bf16", "int8"] = field(
-        default="none",
-        metadata={"doc": ("Codec for the parameters that clients receive. The server keeps full precision.")},
+    devices: Devices = option_field(
+        Devices(), "Simulated device speed and availability. Set its fields with devices.mbit= etc."
     )
-    server: Server = field(
-        default=Server(),
-        metadata={"doc": "Server optimizer, applied to the mean update. Set its fields with server.lr= etc."},
+    personal: Personal = option_field(Personal(), "Personalization method. Set its fields with personal.epochs= etc.")
+    privacy: Privacy = option_field(
+        Privacy(), "Differential privacy. Set privacy.epsilon=, privacy.delta= and privacy.clip=."
     )
-    combine: Combine = field(
-        default=Combine(),
-        metadata={"doc": ("Aggregation rule for Byzantine clients. Set its fields with combine.f= etc.")},
-    )
-    devices: Devices = field(
-        default=Devices(),
-        metadata={"doc": "Simulated device speed and availability. Set its fields with devices.mbit= etc."},
-    )
-    personal: Personal = field(
-        default=Personal(),
-        metadata={"doc": "Personalization method. Set its fields with personal.epochs= etc."},
-    )
-    privacy: Privacy = field(
-        default=Privacy(),
-        metadata={"doc": "Differential privacy. Set privacy.epsilon=, privacy.delta= and privacy.clip=."},
-    )
-    secure: Secure = field(
-        default=Secure(),
-        metadata={
-            "doc": "Secure aggregation: the server learns only the sum. Set secure.threshold= and secure.range=."
-        },
+    secure: Secure = option_field(
+        Secure(), "Secure aggregation: the server learns only the sum. Set secure.threshold= and secure.range=."
     )
 
     def __post_init__(self) -> None:

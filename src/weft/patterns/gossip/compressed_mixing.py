@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Keys
+from weft.codecs.base import CodecKeys
 from weft.codecs.factory import build_codec, preload_kernels
-from weft.codecs.spec import Spec, is_compressed
+from weft.codecs.spec import CodecSpec, is_compressed
 from weft.comm.link import Link
 from weft.patterns.training.flat_buffers import FlatBuffers
 
@@ -33,7 +33,7 @@ class CompressedMixing:
         pull: The consensus step size.
     """
 
-    def __init__(self, link: Link, flat: FlatBuffers, spec: Spec, pull: float, seed: int) -> None:
+    def __init__(self, link: Link, flat: FlatBuffers, spec: CodecSpec, pull: float, seed: int) -> None:
         self.link, self.flat, self.pull, self.seed = link, flat, pull, seed
         kinds = dict.fromkeys(flat.places[name][0] for name in flat.views if name in flat.first)
         self.codecs = {
@@ -62,7 +62,7 @@ class CompressedMixing:
             in_weights: The mixing weight of each sender, by rank.
             receivers: The ranks that this peer sends to.
         """
-        keys = Keys(self.seed, round_index, self.link.rank)
+        keys = CodecKeys(self.seed, round_index, self.link.rank)
         for k, codec in self.codecs.items():
             model, estimate, mean_estimate = self.flat.buffers[k], self.estimate[k], self.mean_estimate[k]
             received = self.link.collect(codec.encode(model - estimate, keys), in_weights, receivers)

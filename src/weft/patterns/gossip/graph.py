@@ -121,12 +121,12 @@ class Graph:
     def peers(self) -> int:
         return len(self.rounds[0])
 
-    def takes(self, peer: int, round_index: int) -> dict[int, float]:
+    def in_weights(self, peer: int, round_index: int) -> dict[int, float]:
         """Return the weights that ``peer`` gives to each sender, including itself, in a zero-based round."""
         row = self.rounds[round_index % len(self.rounds)][peer]
         return {int(j): float(row[j]) for j in np.flatnonzero(row)}
 
-    def gives(self, peer: int, round_index: int) -> list[int]:
+    def receivers(self, peer: int, round_index: int) -> list[int]:
         """Return the peers that ``peer`` sends its model to in round ``round_index``."""
         column = self.rounds[round_index % len(self.rounds)][:, peer]
         return [int(i) for i in np.flatnonzero(column) if i != peer]

@@ -48,10 +48,10 @@ class PeerModel(WorkerModel):
     """A peer's model, together with the state that gossip training needs.
 
     During evaluation and checkpointing, the model temporarily holds the mean of all peers, and the peer's local values
-    are kept in ``own``. At all other times, ``own`` is None.
+    are kept in ``local_model``. At all other times, ``local_model`` is None.
     """
 
-    own: Mapping[str, Tensor] | None = None
+    local_model: Mapping[str, Tensor] | None = None
     #: The metrics from the last global average.
     global_metrics: Mapping[str, float] = {}
     #: The run-wide process number of each rank, if the membership can change.
@@ -80,11 +80,11 @@ class PeerModel(WorkerModel):
 
     @torch.no_grad()
     def restore_local_model(self) -> None:
-        if self.own is not None:
+        if self.local_model is not None:
             tensors = self.mixed() | self.integers()
             for name, tensor in tensors.items():
-                tensor.copy_(self.own.get(name, tensor))  # older checkpoints have no integers
-            self.own = None
+                tensor.copy_(self.local_model.get(name, tensor))  # older checkpoints have no integers
+            self.local_model = None
 
 
 class Peer(PeerModel, Replica):
@@ -126,8 +126,8 @@ class Peer(PeerModel, Replica):
             return
         tensors = list(self.mixed().values())
         mean = [tensor.clone() for tensor in tensors]
-        if self.own is not None:
-            torch._foreach_copy_(tensors, [self.own[name] for name in self.mixed()])
+        if self.local_model is not None:
+            torch._foreach_copy_(tensors, [self.local_model[name] for name in self.mixed()])
         emit_picture(self.ctx, self.task, self.model)
         torch._foreach_copy_(tensors, mean)
 
@@ -239,7 +239,7 @@ class Mixing(PeriodicExchange):
             self.mix(replica.step // self.every)
         return update
 
-    def parameters(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         if self.link.world > 1 and self.rule != "dpsgd" and self.is_due(step):
             self.mix(step // self.every - 1)
 
@@ -303,8 +303,8 @@ class Mixing(PeriodicExchange):
         own = torch.cat([self.stop_flags, self.stop_flags.new_tensor([replica.clock_s])])
         received = self.link.collect(
             own,
-            self.graph.takes(rank, round_index),
-            self.graph.gives(rank, round_index),
+            self.graph.in_weights(rank, round_index),
+            self.graph.receivers(rank, round_index),
         )
         for sender, message in received.items():
             self.stop_flags += message[:-1]
@@ -320,16 +320,16 @@ class Mixing(PeriodicExchange):
     def flush(self) -> None:
         """Load the mean of all peers' models for evaluation or checkpointing.
 
-        This peer's own values are kept in ``replica.own``, so that training can continue from them.
+        This peer's own values are kept in ``replica.local_model``, so that training can continue from them.
         """
         replica = self.replica
-        if self.link.world == 1 or replica.own is not None:
+        if self.link.world == 1 or replica.local_model is not None:
             return
         integers = replica.integers()
         tensors = replica.mixed() | integers
         own = {name: tensor.clone() for name, tensor in tensors.items()}
         self._global_average()
-        replica.own = own
+        replica.local_model = own
         if integers:
             self.link.all_reduce(list(integers.values()), op="max")
         self._emit_average(self._verify_average(own))
@@ -459,7 +459,7 @@ class Mixing(PeriodicExchange):
     def own_state(self) -> dict[str, Any]:
         replica = self.replica
         own: dict[str, Any] = {
-            "model": dict(replica.own or {}),
+            "model": dict(replica.local_model or {}),
             "weight": self.weight,
         }
         if self.previous is not None:
@@ -487,7 +487,7 @@ class Mixing(PeriodicExchange):
             return
         own = part[OWN]
         device = self.replica.ctx.device
-        self.replica.own = {name: tensor.to(device) for name, tensor in own["model"].items()}
+        self.replica.local_model = {name: tensor.to(device) for name, tensor in own["model"].items()}
         self.weight = own["weight"]
         if self.previous is not None:
             self.previous.load_views(own["last"])

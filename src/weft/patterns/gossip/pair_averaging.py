@@ -54,7 +54,7 @@ class PairAveraging(Mixing):
     def __init__(self, replica: Peer, pattern: Gossip) -> None:
         super().__init__(replica, pattern)
         rank, rounds = self.link.rank, range(len(self.graph.rounds))
-        self.partners = [k for number in rounds for k in self.graph.gives(rank, number) if k > rank]
+        self.partners = [k for number in rounds for k in self.graph.receivers(rank, number) if k > rank]
         self.num_offers = 0
         self.open_offer: tuple[int, float] | None = None  # the partner and the time of the offer
         self.answer: Received | None = None
@@ -65,7 +65,7 @@ class PairAveraging(Mixing):
     def gradients(self, update: Update) -> Update:
         return update if self.replica.is_skipping else super().gradients(update)
 
-    def parameters(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         if self.stop_at is None and not self.replica.is_skipping:
             self._receive(0.0)
             self._average(self.replica.clock_s)
@@ -78,7 +78,7 @@ class PairAveraging(Mixing):
         self.stop = step == self.stop_at
 
     def flush(self) -> None:
-        if self.replica.own is None and self.stop_at is None:
+        if self.replica.local_model is None and self.stop_at is None:
             self._barrier("barrier")
         super().flush()
 

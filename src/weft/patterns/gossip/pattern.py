@@ -21,13 +21,12 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO as CODEC_AUTO
-from weft.codecs.spec import NONE, STANDALONE_CODECS
-from weft.codecs.spec import Spec as CodecSpec
+from weft.codecs.spec import NONE, STANDALONE_CODECS, CodecSpec
 from weft.codecs.spec import parse as parse_codec
 from weft.codecs.spec import usages as usages_of_codecs
 from weft.comm.link import WORLD
@@ -41,7 +40,7 @@ from weft.patterns.aspects import (
     OptionResolver,
     Recovery,
 )
-from weft.patterns.base import Group, Pattern, Role
+from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.gossip.graph import (
     AUTO,
@@ -60,6 +59,7 @@ from weft.patterns.option_checks import check_accumulate, check_autocast, check_
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
+from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from weft.config import Config
@@ -120,48 +120,30 @@ class Gossip(Pattern):
         "how combined": "weighted mean of a peer's own model and its neighbors' models",
     }
 
-    graph: str = field(
-        default=AUTO,
-        metadata={
-            "doc": (
-                f"Communication graph: {', '.join(usages())}. auto is {DEFAULT}, or {DENSE} with a robust rule, or "
-                f"{FIXED} with compress."
-            )
-        },
+    graph: str = option_field(
+        AUTO,
+        f"Communication graph: {', '.join(usages())}. auto is {DEFAULT}, or {DENSE} with a robust rule, or "
+        f"{FIXED} with compress.",
     )
-    combine: Combine = field(
-        default=Combine(),
-        metadata={"doc": "Aggregation rule for Byzantine peers. Set its fields with combine.f= etc."},
+    combine: Combine = option_field(
+        Combine(), "Aggregation rule for Byzantine peers. Set its fields with combine.f= etc."
     )
-    rule: Rule = field(
-        default="atc",
-        metadata={
-            "doc": (
-                "Update rule: step, then mix (atc); mix, then step (dpsgd); gradient tracking (tracking); directed "
-                "edges (push-sum); or asynchronous pairs (adpsgd)."
-            )
-        },
+    rule: Rule = option_field(
+        "atc",
+        "Update rule: step, then mix (atc); mix, then step (dpsgd); gradient tracking (tracking); directed "
+        "edges (push-sum); or asynchronous pairs (adpsgd).",
     )
-    every: int = field(default=1, metadata={"doc": "Steps between mixing rounds."})
-    outer: Outer = field(
-        default=Outer(),
-        metadata={"doc": ("Outer optimizer that steps after each mixing round. Set its fields with outer.lr= etc.")},
+    every: int = option_field(1, "Steps between mixing rounds.")
+    outer: Outer = option_field(
+        Outer(), "Outer optimizer that steps after each mixing round. Set its fields with outer.lr= etc."
     )
-    compress: str = field(
-        default=NONE,
-        metadata={"doc": f"Codec for mixing: none, {', '.join(usages_of_codecs(of_gradients=False))}."},
-    )
-    pull: float = field(
-        default=0.0,
-        metadata={"doc": "Consensus step size with compress. 0 derives it from the codec."},
-    )
-    accumulate: int = field(
-        default=1, metadata={"doc": ("Micro-batches per step. Saves memory and gives the same result.")}
-    )
-    clip_norm: float | None = field(default=None, metadata={"doc": "Maximum global L2 norm of a peer's gradient."})
-    autocast: Literal["none", "bf16"] = field(default="none", metadata={"doc": "Mixed precision with torch.autocast."})
-    drop: float = field(default=0.0, metadata={"doc": "Simulated probability that a link fails in a round."})
-    delay: float = field(default=0.0, metadata={"doc": "Simulated mean message latency in seconds."})
+    compress: str = option_field(NONE, f"Codec for mixing: none, {', '.join(usages_of_codecs(of_gradients=False))}.")
+    pull: float = option_field(0.0, "Consensus step size with compress. 0 derives it from the codec.")
+    accumulate: int = option_field(1, "Micro-batches per step. Saves memory and gives the same result.")
+    clip_norm: float | None = option_field(None, "Maximum global L2 norm of a peer's gradient.")
+    autocast: Literal["none", "bf16"] = option_field("none", "Mixed precision with torch.autocast.")
+    drop: float = option_field(0.0, "Simulated probability that a link fails in a round.")
+    delay: float = option_field(0.0, "Simulated mean message latency in seconds.")
 
     def __post_init__(self) -> None:
         if self.graph != AUTO:
@@ -308,12 +290,12 @@ class Gossip(Pattern):
             "allreduce instead)"
         )
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
-        return [Group(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
+        return [CommGroup(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
 
     def mixed_bytes(self, facts: Facts) -> int:
         """Return the bytes that a peer sends to one neighbor per round."""
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         if self.compress != NONE:
             trained = CompressionPlan(self.compress, facts, of_gradients=False).payload_bytes()
         return trained * (2 if self.rule == "tracking" else 1) + facts.running_bytes
@@ -420,9 +402,9 @@ class GossipCosts(CostModel[Gossip]):
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         result = {
-            "parameters": sum(p.nbytes for p in facts.params),
+            "parameters": facts.param_bytes,
             "gradients": trained,
             "optimizer": facts.optimizer.state_bytes,
             "activations": facts.activation_bytes // pattern.accumulate,

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, Section, Table
+from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event
@@ -44,7 +44,7 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
             "Peers",
             text,
             charts=[Chart("Distance from the mean model, relative to its norm", "step", [line], from_zero=True)],
-            tables=[Table(["peer", "received from", "exchanges", "mean weight"], rows)],
+            tables=[ReportTable(["peer", "received from", "exchanges", "mean weight"], rows)],
             drawings=[Drawing(f"Communication graph: {name}", draw(taken))],
             pictures=gallery(images),
         )

@@ -44,12 +44,14 @@ class SimulatedNetwork:
         lost message is added to its sender's own weight, which preserves the sum of all models.
         """
         in_weights = {
-            k: weight for k, weight in graph.takes(peer, round_index).items() if not self.loses(k, peer, round_index)
+            k: weight
+            for k, weight in graph.in_weights(peer, round_index).items()
+            if not self.loses(k, peer, round_index)
         }
         receivers = []
-        for receiver in graph.gives(peer, round_index):
+        for receiver in graph.receivers(peer, round_index):
             if self.loses(peer, receiver, round_index):
-                in_weights[peer] = in_weights.get(peer, 0.0) + graph.takes(receiver, round_index)[peer]
+                in_weights[peer] = in_weights.get(peer, 0.0) + graph.in_weights(receiver, round_index)[peer]
             else:
                 receivers.append(receiver)
         return in_weights, receivers

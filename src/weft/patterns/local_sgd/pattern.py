@@ -14,7 +14,7 @@ Traffic drops by a factor of H. Each worker keeps and checkpoints the state of i
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
@@ -34,11 +34,12 @@ from weft.patterns.aspects import (
     Recovery,
     round_header_numel,
 )
-from weft.patterns.base import Group, Pattern, Role
+from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
+from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from weft.config import Config
@@ -91,32 +92,21 @@ class LocalSGD(Pattern):
         "within": (("allreduce",), "the workers of an island must hold identical replicas after each step")
     }
 
-    every: int | Literal["epoch"] = field(default=20, metadata={"doc": "Number of steps between averaging rounds."})
-    outer: Outer = field(
-        default=Outer(),
-        metadata={
-            "doc": "Outer optimizer, applied to the mean parameter delta. Configure it with outer.lr= and so on."
-        },
+    every: int | Literal["epoch"] = option_field(20, "Number of steps between averaging rounds.")
+    outer: Outer = option_field(
+        Outer(), "Outer optimizer, applied to the mean parameter delta. Configure it with outer.lr= and so on."
     )
-    start: int | Literal["lr_drop"] = field(
-        default=0,
-        metadata={
-            "doc": (
-                "All-reduce gradients until this step (post-local SGD). With lr_drop, do so until the learning rate "
-                "falls to half of its peak."
-            )
-        },
+    start: int | Literal["lr_drop"] = option_field(
+        0,
+        "All-reduce gradients until this step (post-local SGD). With lr_drop, do so until the learning rate "
+        "falls to half of its peak.",
     )
-    island: int = field(
-        default=1, metadata={"doc": "Number of adjacent workers that all-reduce their gradients at every step."}
+    island: int = option_field(1, "Number of adjacent workers that all-reduce their gradients at every step.")
+    compress: str = option_field(
+        NONE, f"Compression of parameter deltas: none, auto, {', '.join(usages(of_gradients=False))}."
     )
-    compress: str = field(
-        default=NONE,
-        metadata={"doc": f"Compression of parameter deltas: none, auto, {', '.join(usages(of_gradients=False))}."},
-    )
-    within: Pattern = field(
-        default=AllReduce(),
-        metadata={"doc": "Pattern used within an island. Configure it with within.clip_norm= and so on."},
+    within: Pattern = option_field(
+        AllReduce(), "Pattern used within an island. Configure it with within.clip_norm= and so on."
     )
 
     def __post_init__(self) -> None:
@@ -178,14 +168,14 @@ class LocalSGD(Pattern):
                 "start. Use a smaller start, or --pattern allreduce."
             )
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         running = facts.running_bytes
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         gradients = sum(facts.gradient_bytes.values()) + running
-        result = [Group(WORLD, tuple(range(workers)), trained + running + (gradients if self.start else 0))]
+        result = [CommGroup(WORLD, tuple(range(workers)), trained + running + (gradients if self.start else 0))]
         if self.island > 1:
             result += [
-                Group(ISLAND, tuple(range(first, first + self.island)), gradients)
+                CommGroup(ISLAND, tuple(range(first, first + self.island)), gradients)
                 for first in range(0, workers, self.island)
             ]
         return result
@@ -330,7 +320,7 @@ class LocalSGDCosts(CostModel[LocalSGD]):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
         result = pattern.inner.alone().costs.worker_memory(facts, pattern.island, transport)
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        trained = facts.trainable_bytes
         if pattern.compress != NONE and workers > 1:
             result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
         if pattern.start and workers > 1:

@@ -106,7 +106,7 @@ class PeriodicAveraging(PeriodicExchange):
         self.global_examples += self.replica.report.examples
         return self.inner.gradients(update)
 
-    def parameters(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         if not self.is_local:
             if step >= self.start:
                 self.is_local = True
@@ -118,7 +118,7 @@ class PeriodicAveraging(PeriodicExchange):
         else:
             period_ended = self.local_steps >= self.every
         if period_ended:
-            self.meet()
+            self.sync()
 
     def is_due(self, step: int) -> bool:
         return self.local_steps + 1 == self.every
@@ -128,10 +128,10 @@ class PeriodicAveraging(PeriodicExchange):
 
     def flush(self) -> None:
         if self.local_steps:
-            self.meet()
+            self.sync()
 
     @torch.no_grad()
-    def meet(self) -> None:
+    def sync(self) -> None:
         """Run one averaging round. All ranks call this together."""
         replica = self.replica
         link = self.link
@@ -144,7 +144,7 @@ class PeriodicAveraging(PeriodicExchange):
         multiply(deltas, scale)
 
         # Sum the deltas, the running buffers and the header in one all-reduce.
-        if self.running.number != len(replica.running):
+        if self.running.count != len(replica.running):
             self.running = RunningBuffers(replica, link)
         row = [
             self.weight,
@@ -164,7 +164,7 @@ class PeriodicAveraging(PeriodicExchange):
             raise zero_weight_error(total, f"in {self.local_steps} steps")
         correction = self.global_examples / total  # 1 unless the task defines its own batch weights
         multiply(self.delta.buffers, correction)
-        self.running.take(correction)
+        self.running.finish(correction)
         if any(late_buffers):
             names = sync_late_buffers(replica, link)
             RunningBuffers(replica, link, only=names).all_reduce(scale, correction)

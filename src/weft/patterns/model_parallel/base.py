@@ -31,7 +31,7 @@ from weft.patterns.aspects import (
     Trials,
     Workload,
 )
-from weft.patterns.base import Group, Pattern, Role
+from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.device_mesh import AXES, PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.forecast import compatibility, plan_notes
@@ -125,7 +125,7 @@ class SplitPattern(Pattern):
         holds = "its part of the model" if layout.world > layout.data else "the full model"
         return (self.worker_role(workers, f"holds {holds}, trains on its local batch"),)
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         return groups(self.split(facts, workers))
 
     def chosen(self, facts: Facts, workers: int) -> ChosenPipeline | None:

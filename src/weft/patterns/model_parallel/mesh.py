@@ -25,6 +25,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     PipelineOptions,
     check_pipeline_options,
 )
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -68,21 +69,13 @@ class Mesh(SplitPattern):
         "how combined": "mean weighted by examples",
     }
 
-    data: int = field(default=1, metadata={"doc": "Number of data-parallel replicas."})
-    tensor: int = field(
-        default=1,
-        metadata={"doc": "Tensor-parallel degree. These workers have adjacent ranks and should share a host."},
-    )
-    pipeline: int = field(default=1, metadata={"doc": "Number of workers in each pipeline."})
-    sharded: int = field(default=1, metadata={"doc": "Number of workers that each parameter is sharded across."})
-    reshard: bool = field(
-        default=True,
-        metadata={
-            "doc": (
-                "With sharded, free a block's parameters between forward and backward. This uses less memory and more "
-                "traffic."
-            )
-        },
+    data: int = option_field(1, "Number of data-parallel replicas.")
+    tensor: int = option_field(1, "Tensor-parallel degree. These workers have adjacent ranks and should share a host.")
+    pipeline: int = option_field(1, "Number of workers in each pipeline.")
+    sharded: int = option_field(1, "Number of workers that each parameter is sharded across.")
+    reshard: bool = option_field(
+        True,
+        "With sharded, free a block's parameters between forward and backward. This uses less memory and more traffic.",
     )
     sequence: bool = field(default=False, metadata=SEQUENCE)
 

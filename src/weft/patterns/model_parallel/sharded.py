@@ -16,6 +16,7 @@ from weft.patterns.aspects import Capabilities
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -55,15 +56,9 @@ class Sharded(SplitPattern):
         "how combined": "mean weighted by examples, summed on the worker that holds the shard",
     }
 
-    replicas: int = field(
-        default=1,
-        metadata={"doc": "Number of model replicas, each sharded across workers / replicas workers (HSDP)."},
-    )
-    reshard: bool = field(
-        default=True,
-        metadata={
-            "doc": "Free a block's parameters between forward and backward. This uses less memory and more traffic."
-        },
+    replicas: int = option_field(1, "Number of model replicas, each sharded across workers / replicas workers (HSDP).")
+    reshard: bool = option_field(
+        True, "Free a block's parameters between forward and backward. This uses less memory and more traffic."
     )
 
     compress: str = field(default=NONE, metadata=COMPRESS)

@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, Keys
+from weft.codecs.base import Codec, CodecKeys
 from weft.codecs.factory import build_codec, preload_kernels
-from weft.codecs.spec import NONE, Spec, is_compressed, parse
+from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
 from weft.patterns.context import Context
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, tensor_view
@@ -50,13 +50,13 @@ class CodecSpan(NamedTuple):
 
 class ShardCompressor:
     def __init__(
-        self, flat: ShardLayout, shapes: Mapping[str, Sequence[int]], spec: Spec, total_steps: int, seed: int
+        self, layout: ShardLayout, shapes: Mapping[str, Sequence[int]], spec: CodecSpec, total_steps: int, seed: int
     ) -> None:
         self.seed = seed
         self.warmup = spec.warmup(total_steps)
         self.spans: list[CodecSpan] = []
-        names = [piece.name for piece in flat.pieces]
-        for dtype, begin, indices, sizes, *_ in flat.regions:
+        names = [piece.name for piece in layout.pieces]
+        for dtype, begin, indices, sizes, *_ in layout.regions:
             real = dtype.is_floating_point
             encoded = [real and k < len(names) and is_compressed(shapes[names[k]]) for k in indices]
             for is_encoded, own in itertools.groupby(zip(encoded, indices, sizes, strict=True), key=lambda one: one[0]):
@@ -65,7 +65,7 @@ class ShardCompressor:
                 if is_encoded:
                     codec = build_codec(spec, [(names[k], torch.Size([n])) for k, n in held])
                     preload_kernels(spec, zeros := torch.zeros(numel, dtype=dtype))
-                    wire = codec.encode(zeros, Keys(seed, 0, 0)).dtype
+                    wire = codec.encode(zeros, CodecKeys(seed, 0, 0)).dtype
                 self.spans.append(CodecSpan(begin, numel, dtype, codec, wire))
                 begin += numel * dtype.itemsize
         self.residuals: dict[int, Tensor] = {}  # error-feedback residuals, by span
@@ -86,7 +86,7 @@ class ShardCompressor:
 
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
         """Compress a shard's flat buffer into a new array, without changing ``memory``."""
-        keys = Keys(self.seed, batch, share)
+        keys = CodecKeys(self.seed, batch, share)
         packed, offset = np.zeros(self.packed_bytes(batch), np.uint8), 0
         for k, span in enumerate(self.spans):
             values = tensor_view(memory, span.begin, span.numel, span.dtype)
@@ -96,7 +96,7 @@ class ShardCompressor:
             offset += span.padded_bytes
         return packed
 
-    def _encode(self, k: int, codec: Codec, values: Tensor, keys: Keys, feedback: bool) -> Tensor:
+    def _encode(self, k: int, codec: Codec, values: Tensor, keys: CodecKeys, feedback: bool) -> Tensor:
         if not (feedback and codec.biased):
             return codec.encode(values, keys)
         residual = self.residuals.setdefault(k, torch.zeros_like(values))
@@ -118,7 +118,7 @@ class ShardCompressor:
             if span.codec is None:
                 target.copy_(payload)
             else:
-                span.codec.decode(payload, target, Keys(self.seed, batch, share))
+                span.codec.decode(payload, target, CodecKeys(self.seed, batch, share))
             offset += span.padded_bytes
 
 
@@ -127,4 +127,4 @@ def shard_compressors(ctx: Context, compress: str, layouts: Sequence[ShardLayout
     if compress == NONE:
         return []
     shapes = {p.name: p.shape for p in ctx.facts.params}
-    return [ShardCompressor(flat, shapes, parse(compress), ctx.total_steps, ctx.config.seed) for flat in layouts]
+    return [ShardCompressor(layout, shapes, parse(compress), ctx.total_steps, ctx.config.seed) for layout in layouts]

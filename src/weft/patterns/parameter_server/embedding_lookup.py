@@ -12,7 +12,7 @@ from weft.errors import TaskError
 from weft.patterns.parameter_server.server_connection import ServerConnection
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
 from weft.patterns.parameter_server.worker_model import WorkerReplica
-from weft.patterns.update import Rows, Update
+from weft.patterns.update import SparseEntry, Update
 
 
 class EmbeddingLookup:
@@ -27,8 +27,8 @@ class EmbeddingLookup:
         self.indices = {  # by parameter: (server, table index, start row, stop row)
             name: [
                 (server, k, table.piece.start, table.piece.stop)
-                for server, flat in enumerate(connection.layouts)
-                for k, table in enumerate(flat.tables)
+                for server, layout in enumerate(connection.layouts)
+                for k, table in enumerate(layout.tables)
                 if table.piece.name == name
             ]
             for name in replica.sparse
@@ -63,10 +63,10 @@ class EmbeddingLookup:
     def sparse_gradients(self, update: Update) -> list[list[IndexedRows]]:
         """Split the sparse gradients by server and table."""
         result: list[list[IndexedRows]] = [[] for _ in self.connection.layouts]
-        entries = {name: cast(Rows, update.entries[name]) for name in self.indices}
+        entries = {name: cast(SparseEntry, update.entries[name]) for name in self.indices}
         on_host = {name: (entry.indices.cpu(), entry.values.cpu()) for name, entry in entries.items()}
-        for server, flat in enumerate(self.connection.layouts):
-            for table in flat.tables:
+        for server, layout in enumerate(self.connection.layouts):
+            for table in layout.tables:
                 name, start, stop = table.piece
                 indices, values = on_host[name]
                 if not torch.isin(indices, torch.cat([*self.seen[name], indices[:0]])).all():

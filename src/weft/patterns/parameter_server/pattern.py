@@ -22,7 +22,7 @@ from weft.comm.link import WORLD
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.aspects import Capabilities, CostModel, OptionResolver, Recovery, Workload
-from weft.patterns.base import Group, Role
+from weft.patterns.base import CommGroup, Role
 from weft.patterns.facts import Facts
 from weft.patterns.option_checks import (
     OTHER_WRITES,
@@ -211,8 +211,8 @@ class ParameterServer(ParameterServerOptions):
         sizes = self.sizes(facts)
         return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
 
-    def groups(self, facts: Facts, workers: int) -> list[Group]:
-        return [Group(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
+    def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
+        return [CommGroup(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
 
     def heap_bytes(self, facts: Facts, workers: int) -> int:
         """Return the size of each process's send buffer, in bytes.
@@ -310,8 +310,8 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         slots = pattern.push_slots if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
         return {
-            "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
-            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's and the send buffer
+            "parameters": facts.param_bytes + dense * comes_apart - with_server,
+            "gradients": facts.trainable_bytes + dense,  # autograd's and the send buffer
             "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
             "activations": facts.activation_bytes // pattern.accumulate,
             "buffers": sum(b.nbytes for b in facts.buffers),
@@ -321,7 +321,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
-        whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
+        whole, trained = facts.param_bytes, facts.trainable_bytes
         part, optimizer = trained // pattern.servers, facts.optimizer.state_bytes
         # The number of versions still in use by workers, and of gradients that wait for their batch.
         late = 0 if pattern.staleness == 0 else workers

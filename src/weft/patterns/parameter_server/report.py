@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.patterns.report_sections import Chart, Line, Section, Table
+from weft.patterns.report_sections import Chart, Line, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event
@@ -30,5 +30,5 @@ def staleness_sections(staleness: int | str, events: Iterable[Event]) -> Sequenc
         "A gradient's staleness is the number of updates between reading the parameters and applying the gradient "
         f"(staleness={staleness})."
     )
-    table = Table(("staleness (updates)", "local batches", "% of total"), rows)
+    table = ReportTable(("staleness (updates)", "local batches", "% of total"), rows)
     return [Section("Gradient staleness", text, [chart], [table])]

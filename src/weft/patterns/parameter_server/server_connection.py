@@ -18,7 +18,7 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.shard import Pushed, check_finite
+from weft.patterns.parameter_server.shard import PushedGradient, check_finite
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, bytes_of, pack_rows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)
@@ -41,7 +41,7 @@ class ServerConnection:
         self.pushes = shard_compressors(ctx, pattern.compress, layouts)
         self.reads = shard_compressors(ctx, pattern.compress_values, layouts)
         self.rank = ctx.rank
-        self.buffers = [SendBufferPool(self.endpoint, flat.nbytes) for flat in layouts]
+        self.buffers = [SendBufferPool(self.endpoint, layout.nbytes) for layout in layouts]
         self.grads: list[Bytes] = []
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}
@@ -333,7 +333,7 @@ class ServerConnection:
             )
             sent = memory
             if self.pushes:
-                check_finite(self.layouts[shard], Pushed(memory, 0, done.weight, self.rank), done.batch)
+                check_finite(self.layouts[shard], PushedGradient(memory, 0, done.weight, self.rank), done.batch)
                 sent = self.pushes[shard].pack(memory, done.batch, done.share, feedback=True)
             sending = self.send(self.view.chains[shard][0], push, [sent.data, *sparse])
             if sending is not None and sent is memory:

@@ -1,6 +1,6 @@
 """The event loop of a server process.
 
-Every server process has a ``Server``, which holds its shards, and the first one also has a ``Coordinator``. With
+Every server process has a ``ShardServer``, which holds its shards, and the first one also has a ``Coordinator``. With
 replicas, any server can become the coordinator, so each has a ``Coordinator`` and a ``Replication``. A message is
 validated before memory is allocated for its payload.
 """
@@ -23,7 +23,7 @@ from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.replication import Replication
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.message_validation import GRADIENTS
-from weft.patterns.parameter_server.serving.server import Handlers, Server
+from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 from weft.patterns.parameter_server.tensor_layout import shard_layouts
 
 TICK_S = 0.5  # the interval at which an idle server checks for a stop request
@@ -50,7 +50,7 @@ class ServerProcess:
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
-        self.server = Server(ctx, shard_layouts(pattern, ctx.facts))
+        self.server = ShardServer(ctx, shard_layouts(pattern, ctx.facts))
         self.coordinator: Coordinator | None = None
         self.replication: Replication | None = None
         self.handlers: Handlers = {

@@ -3,82 +3,60 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal
 
-from weft.codecs.spec import NONE, STANDALONE_CODECS, Spec, parse
+from weft.codecs.spec import NONE, STANDALONE_CODECS, CodecSpec, parse
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.base import Pattern
 from weft.patterns.option_checks import check_clip_norm
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
 class ParameterServerOptions(Pattern):
-    servers: int = field(default=1, metadata={"doc": "Number of servers, which hold equal shards of the parameters."})
-    staleness: int | Literal["none"] = field(
-        default=0, metadata={"doc": "Batches that a worker may run ahead. 0 is synchronous, and none is unbounded."}
+    servers: int = option_field(1, "Number of servers, which hold equal shards of the parameters.")
+    staleness: int | Literal["none"] = option_field(
+        0, "Batches that a worker may run ahead. 0 is synchronous, and none is unbounded."
     )
-    start: int = field(default=0, metadata={"doc": "Initial batches that are synchronous regardless of `staleness`."})
-    patience: float = field(
-        default=0.0,
-        metadata={"doc": "How long a worker waits before it runs ahead, as a multiple of the median local batch time."},
+    start: int = option_field(0, "Initial batches that are synchronous regardless of `staleness`.")
+    patience: float = option_field(
+        0.0, "How long a worker waits before it runs ahead, as a multiple of the median local batch time."
     )
-    replicas: int = field(
-        default=1,
-        metadata={"doc": "Servers that hold each shard. With 2 or more, a server can fail without losing progress."},
+    replicas: int = option_field(
+        1, "Servers that hold each shard. With 2 or more, a server can fail without losing progress."
     )
-    detect_s: float = field(
-        default=2.0,
-        metadata={"doc": "Seconds without a heartbeat before another server takes over. Requires replicas."},
+    detect_s: float = option_field(
+        2.0, "Seconds without a heartbeat before another server takes over. Requires replicas."
     )
-    num_shares: int = field(
-        default=0,
-        metadata={
-            "doc": (
-                "Local batches per global batch, each computed by any free worker. 0 uses the number of workers, or "
-                "--max-workers if it is set."
-            )
-        },
+    num_shares: int = option_field(
+        0,
+        "Local batches per global batch, each computed by any free worker. 0 uses the number of workers, or "
+        "--max-workers if it is set.",
     )
-    backup_workers: int = field(
-        default=0, metadata={"doc": ("Number of slowest local batches to drop from each global batch.")}
+    backup_workers: int = option_field(0, "Number of slowest local batches to drop from each global batch.")
+    correction: Literal["auto", "none", "rate", "dc"] = option_field(
+        "auto",
+        "Correction for stale gradients: rate divides by staleness + 1, and dc compensates for the delay "
+        "(DC-ASGD). auto suits the optimizer and also sets start, patience and ahead, unless you set one of "
+        "them.",
     )
-    correction: Literal["auto", "none", "rate", "dc"] = field(
-        default="auto",
-        metadata={
-            "doc": (
-                "Correction for stale gradients: rate divides by staleness + 1, and dc compensates for the delay "
-                "(DC-ASGD). auto suits the optimizer and also sets start, patience and ahead, unless you set one of "
-                "them."
-            )
-        },
+    dc_lambda: float = option_field(32.0, "Strength of the delay compensation, for correction=dc.")
+    ahead: float = option_field(
+        0.0,
+        "Updates by which the parameters are extrapolated for workers. Use about the mean staleness, "
+        "typically 1 or slightly more. 0 disables it.",
     )
-    dc_lambda: float = field(default=32.0, metadata={"doc": "Strength of the delay compensation, for correction=dc."})
-    ahead: float = field(
-        default=0.0,
-        metadata={
-            "doc": (
-                "Updates by which the parameters are extrapolated for workers. Use about the mean staleness, "
-                "typically 1 or slightly more. 0 disables it."
-            )
-        },
+    clip_norm: float | None = option_field(None, "Maximum global L2 norm of the aggregated gradient.")
+    compress: str = option_field(
+        NONE, f"Codec for pushed gradients, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."
     )
-    clip_norm: float | None = field(
-        default=None, metadata={"doc": "Maximum global L2 norm of the aggregated gradient."}
+    compress_values: Literal["none", "bf16"] = option_field(
+        "none", "Codec for pulled parameters. bf16 halves the bytes. Servers keep full precision."
     )
-    compress: str = field(
-        default=NONE,
-        metadata={"doc": f"Codec for pushed gradients, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."},
-    )
-    compress_values: Literal["none", "bf16"] = field(
-        default="none",
-        metadata={"doc": "Codec for pulled parameters. bf16 halves the bytes. Servers keep full precision."},
-    )
-    accumulate: int = field(
-        default=1, metadata={"doc": ("Micro-batches per local batch. Saves memory and gives the same result.")}
-    )
-    autocast: Literal["none", "bf16"] = field(default="none", metadata={"doc": "Mixed precision with torch.autocast."})
+    accumulate: int = option_field(1, "Micro-batches per local batch. Saves memory and gives the same result.")
+    autocast: Literal["none", "bf16"] = option_field("none", "Mixed precision with torch.autocast.")
 
     def __post_init__(self) -> None:
         counts = (
@@ -151,7 +129,7 @@ class ParameterServerOptions(Pattern):
             )
 
     @property
-    def pushed(self) -> Spec:
+    def pushed(self) -> CodecSpec:
         """The parsed codec for pushed gradients."""
         return parse(self.compress)
 

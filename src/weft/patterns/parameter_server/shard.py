@@ -51,7 +51,7 @@ def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
 
 
 @dataclass
-class Pushed:
+class PushedGradient:
     """The gradients that a worker sent for one shard and one local batch.
 
     ``version`` is the parameter version that they were computed with. ``absent`` holds the indices of the parameter
@@ -116,11 +116,11 @@ class FullModel:
         del self.model, self.params, self.train
 
 
-class ShardCopy:
+class ShardStore:
     """One server's replica of a shard, with the optimizer that updates it."""
 
-    def __init__(self, full_model: FullModel, flat: ShardLayout, pattern: ParameterServer) -> None:
-        self.flat, self.pattern = flat, pattern
+    def __init__(self, full_model: FullModel, layout: ShardLayout, pattern: ParameterServer) -> None:
+        self.layout, self.pattern = layout, pattern
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
         self.optimizer_params = full_model.params
@@ -137,37 +137,37 @@ class ShardCopy:
                 "parameters. Use servers=1."
             )
         self.seed, self.step_draws = full_model.seed, full_model.step_draws
-        first = next(iter(flat.pieces), None)
+        first = next(iter(layout.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
         self.version = full_model.version
         self.squared_norm = 0.0  # the squared norm of the pending or last applied gradient
-        self.buffers = SendBufferPool(full_model.endpoint, flat.nbytes)
+        self.buffers = SendBufferPool(full_model.endpoint, layout.nbytes)
         self.memory = self.buffers.take()
-        self.values, self.running = flat.views(self.memory)
+        self.values, self.running = layout.views(self.memory)
         self._take_pieces(full_model)
         self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
         self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
-        self.take(flat.memory(), frozenset(), [])
+        self.set_gradient(layout.memory(), frozenset(), [])
 
     @torch.no_grad()
     def _take_pieces(self, full_model: FullModel) -> None:
         """Copy this shard's parameter slices from the full model, and restrict the optimizer and its state to them."""
         shapes = {n: p.shape for n, p in full_model.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
-        for piece, values in zip(self.flat.pieces, self.values, strict=True):
+        for piece, values in zip(self.layout.pieces, self.values, strict=True):
             whole = full_model.params[piece.name]
             values.copy_(whole.reshape(-1)[piece.start : piece.stop])
             is_whole = piece.size == whole.numel()
             self.stepped[piece.name] = self.optimizer_params[piece.name]
             self.optimizer_params[piece.name].data = values.view(whole.shape) if is_whole else values
         self.tables = []
-        for piece, _, _ in self.flat.tables:
+        for piece, _, _ in self.layout.tables:
             whole = full_model.params[piece.name]
             self.tables.append(whole[piece.start : piece.stop].detach().clone())
             self.stepped[piece.name] = self.optimizer_params[piece.name]
             self.optimizer_params[piece.name].data = self.tables[-1]
         buffers = dict(full_model.model.named_buffers())
-        for fact, running in zip(self.flat.running, self.running, strict=True):
+        for fact, running in zip(self.layout.running, self.running, strict=True):
             running.copy_(buffers[fact.name].reshape(-1))
         for name, p in self.optimizer_params.items():
             if name not in self.stepped:
@@ -175,7 +175,7 @@ class ShardCopy:
                 self.optimizer.state.pop(p, None)
         for group, members in zip(self.optimizer.param_groups, full_model.groups, strict=True):
             group["params"] = [self.stepped[n] for n in members if n in self.stepped]
-        for piece, width in pieces_with_widths(self.flat):
+        for piece, width in pieces_with_widths(self.layout):
             p, numel = self.stepped[piece.name], shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
                 own = slice_state(self.optimizer.state[p], piece.start * width, piece.stop * width)
@@ -205,13 +205,13 @@ class ShardCopy:
             if self.ahead is not None:
                 self.buffers.leave(self.ahead[1])
             self.ahead = (self.version, self.buffers.take())
-            known = [self.flat.parameters(memory) for memory in (self.ahead[1], self.memory, before, earlier)]
+            known = [self.layout.parameters(memory) for memory in (self.ahead[1], self.memory, before, earlier)]
             for target, *three in zip(*known, strict=True):
                 for low in range(0, len(target), BLOCK):
                     part = slice(low, low + BLOCK)
                     now, last, third = (each[part] for each in three)
                     target[part] = predicted(now, last, third, self.pattern.ahead)
-            for target, running in zip(self.flat.views(self.ahead[1])[1], self.running, strict=True):
+            for target, running in zip(self.layout.views(self.ahead[1])[1], self.running, strict=True):
                 target.copy_(running)
         return self.ahead[1]
 
@@ -243,21 +243,21 @@ class ShardCopy:
         fresh = self.buffers.take()
         np.copyto(fresh, self.memory)
         self.memory = fresh
-        self.values, self.running = self.flat.views(fresh)
-        for piece, values in zip(self.flat.pieces, self.values, strict=True):
+        self.values, self.running = self.layout.views(fresh)
+        for piece, values in zip(self.layout.pieces, self.values, strict=True):
             p = self.stepped[piece.name]
             p.data = values.view(p.shape)
 
     # -- updates
 
-    def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[IndexedRows]) -> None:
+    def set_gradient(self, memory: Bytes, absent: frozenset[int], rows: Sequence[IndexedRows]) -> None:
         """Set the aggregated gradient for the next step. ``absent`` lists the pieces without a gradient."""
         self.gradient_memory, self.absent, self.rows = memory, absent, list(rows)
-        self.grads, self.averaged_running = self.flat.views(memory)
+        self.grads, self.averaged_running = self.layout.views(memory)
         self.summed = self.grads  # the gradient of each piece that the next step uses
 
     @torch.no_grad()
-    def join(self, pushed: Sequence[Pushed], factor: float) -> None:
+    def aggregate(self, pushed: Sequence[PushedGradient], factor: float) -> None:
         """Aggregate the workers' gradients for the next step, applying any staleness correction.
 
         The gradients are summed in the given order, and the sum is multiplied by ``factor``.
@@ -267,7 +267,7 @@ class ShardCopy:
         self.absent = frozenset.intersection(*(each.absent for each in pushed))
         self.summed = self._summed(pushed, factor)
 
-    def _summed(self, pushed: Sequence[Pushed], factor: float) -> list[Tensor]:
+    def _summed(self, pushed: Sequence[PushedGradient], factor: float) -> list[Tensor]:
         """Return the aggregated dense gradient of each parameter slice.
 
         If there is only one gradient and it needs no scaling or correction, it may be returned without a copy.
@@ -276,11 +276,11 @@ class ShardCopy:
         scales = [self._scale(each) for each in pushed]
         late = [dc and each.version < self.version for each in pushed]
         if len(pushed) == 1 and alone and not late[0] and scales[0] * factor == 1.0:
-            return self.flat.views(pushed[0].memory)[0]
-        targets, now = self.flat.parameters(self.gradient_memory), self.flat.parameters(self.memory)
-        given = [self.flat.parameters(each.memory) for each in pushed]
+            return self.layout.views(pushed[0].memory)[0]
+        targets, now = self.layout.parameters(self.gradient_memory), self.layout.parameters(self.memory)
+        given = [self.layout.parameters(each.memory) for each in pushed]
         read = [
-            self.flat.parameters(self.versions[each.version]) if is_late else now
+            self.layout.parameters(self.versions[each.version]) if is_late else now
             for each, is_late in zip(pushed, late, strict=True)
         ]
         for t, target in enumerate(targets):
@@ -298,21 +298,21 @@ class ShardCopy:
                     target[part].mul_(factor)
         return self.grads
 
-    def _aggregate_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> IndexedRows:
+    def _aggregate_rows(self, k: int, pushed: Sequence[PushedGradient], factor: float) -> IndexedRows:
         """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
         indices = torch.cat([each.rows[k].indices for each in pushed])
         values = torch.cat([each.rows[k].values * self._scale(each) for each in pushed])
-        shape = (len(self.tables[k]), self.flat.tables[k].width)
+        shape = (len(self.tables[k]), self.layout.tables[k].width)
         grad = torch.sparse_coo_tensor(indices[None], values * factor, shape, check_invariants=False).coalesce()
         return IndexedRows(grad._indices()[0], grad._values())
 
-    def _scale(self, pushed: Pushed) -> float:
+    def _scale(self, pushed: PushedGradient) -> float:
         return 1.0 / (self.version - pushed.version + 1) if self.pattern.correction == "rate" else 1.0
 
-    def _average_running(self, pushed: Sequence[Pushed]) -> None:
-        if not self.flat.running:
+    def _average_running(self, pushed: Sequence[PushedGradient]) -> None:
+        if not self.layout.running:
             return
-        given = [(self.flat.views(each.memory)[1], each.weight) for each in pushed]
+        given = [(self.layout.views(each.memory)[1], each.weight) for each in pushed]
         total = sum(weight for _, weight in given)
         for k, joined in enumerate(self.averaged_running):
             if joined.is_floating_point():
@@ -332,13 +332,13 @@ class ShardCopy:
     def step(self, scale: float = 1.0) -> None:
         """Run one optimizer step with the aggregated gradient, multiplied by ``scale``."""
         if scale != 1.0:
-            for target in self.flat.parameters(self.gradient_memory):
+            for target in self.layout.parameters(self.gradient_memory):
                 target.mul_(scale)
         self._copy_on_write()
-        for k, (piece, grad) in enumerate(zip(self.flat.pieces, self.summed, strict=True)):
+        for k, (piece, grad) in enumerate(zip(self.layout.pieces, self.summed, strict=True)):
             p = self.stepped[piece.name]
             p.grad = None if k in self.absent else grad.view(p.shape)
-        for (piece, _, _), rows in zip(self.flat.tables, self.rows, strict=True):
+        for (piece, _, _), rows in zip(self.layout.tables, self.rows, strict=True):
             p = self.stepped[piece.name]
             values = (rows.values if scale == 1.0 else rows.values * scale).view(-1, *p.shape[1:])
             p.grad = torch.sparse_coo_tensor(
@@ -358,8 +358,8 @@ class ShardCopy:
 
     def _restore_storage(self) -> None:
         """Copy parameters back into the shard's memory if the optimizer or a hook has reassigned ``p.data``."""
-        held = [*zip(self.flat.pieces, self.values, strict=True)]
-        held += [(table.piece, rows) for table, rows in zip(self.flat.tables, self.tables, strict=True)]
+        held = [*zip(self.layout.pieces, self.values, strict=True)]
+        held += [(table.piece, rows) for table, rows in zip(self.layout.tables, self.tables, strict=True)]
         for piece, values in held:
             p = self.stepped[piece.name]
             if p.data_ptr() != values.data_ptr():
@@ -372,9 +372,10 @@ class ShardCopy:
         """Return the shard's values, running buffers and optimizer state by name, and the scheduler's state."""
         return {
             "values": {
-                p.name: v for (p, _), v in zip(pieces_with_widths(self.flat), [*self.values, *self.tables], strict=True)
+                p.name: v
+                for (p, _), v in zip(pieces_with_widths(self.layout), [*self.values, *self.tables], strict=True)
             },
-            "running": {fact.name: v for fact, v in zip(self.flat.running, self.running, strict=True)},
+            "running": {fact.name: v for fact, v in zip(self.layout.running, self.running, strict=True)},
             "optimizer": optimizer_state_by_name(self.optimizer, self.stepped),
             "schedule": self.schedule.state_dict() if self.schedule is not None else None,
         }
@@ -382,9 +383,9 @@ class ShardCopy:
     @torch.no_grad()
     def load_state(self, state: Mapping[str, Any], version: int) -> None:
         """Load the ``state`` of another replica of this shard at ``version``."""
-        for (piece, _), values in zip(pieces_with_widths(self.flat), [*self.values, *self.tables], strict=True):
+        for (piece, _), values in zip(pieces_with_widths(self.layout), [*self.values, *self.tables], strict=True):
             values.copy_(state["values"][piece.name].view(values.shape))
-        for fact, running in zip(self.flat.running, self.running, strict=True):
+        for fact, running in zip(self.layout.running, self.running, strict=True):
             running.copy_(state["running"][fact.name])
         load_optimizer_state_by_name(self.optimizer, self.stepped, state["optimizer"])
         if self.schedule is not None:
@@ -403,8 +404,8 @@ def merge_shard_states(
     """
     with torch.no_grad():
         buffers = dict(full_model.model.named_buffers())
-        for part, flat in zip(parts, layouts, strict=True):
-            for piece, width in pieces_with_widths(flat):
+        for part, layout in zip(parts, layouts, strict=True):
+            for piece, width in pieces_with_widths(layout):
                 values = full_model.params[piece.name].view(-1)[piece.start * width : piece.stop * width]
                 values.copy_(part["values"][piece.name].reshape(-1))
             for name, running in part["running"].items():
@@ -454,12 +455,12 @@ def compensate_delay(grad: Tensor, displacement: Tensor, strength: float) -> Ten
     return grad.addcmul(grad.abs(), displacement.mul(strength).clamp_(-1, 1))
 
 
-def check_finite(flat: ShardLayout, pushed: Pushed, batch: int) -> None:
-    given = [*flat.parameters(pushed.memory), *(some.values for some in pushed.rows)]
+def check_finite(layout: ShardLayout, pushed: PushedGradient, batch: int) -> None:
+    given = [*layout.parameters(pushed.memory), *(some.values for some in pushed.rows)]
     if all_finite(given):
         return
-    views = [*flat.views(pushed.memory)[0], *(some.values for some in pushed.rows)]
-    names = [piece.name for piece, _ in pieces_with_widths(flat)]
+    views = [*layout.views(pushed.memory)[0], *(some.values for some in pushed.rows)]
+    names = [piece.name for piece, _ in pieces_with_widths(layout)]
     name = next(name for name, view in zip(names, views, strict=True) if not view.isfinite().all())
     raise TaskError(
         f"Worker {pushed.worker} pushed a non-finite gradient for parameter {name!r} at step {batch + 1}, although "

@@ -188,10 +188,10 @@ def as_numpy_bytes(tensor: Tensor) -> Bytes:
     return cast(Bytes, tensor.detach().view(torch.uint8).numpy())
 
 
-def pieces_with_widths(flat: ShardLayout) -> list[tuple[Piece, int]]:
+def pieces_with_widths(layout: ShardLayout) -> list[tuple[Piece, int]]:
     """Return a ``(piece, width)`` pair for each piece of the shard.
 
     Multiplying a piece's ``start`` and ``stop`` by the width gives element offsets. The width is 1 for dense pieces,
     and the row length for sparse tables.
     """
-    return [*((piece, 1) for piece in flat.pieces), *((table.piece, table.width) for table in flat.tables)]
+    return [*((piece, 1) for piece in layout.pieces), *((table.piece, table.width) for table in layout.tables)]

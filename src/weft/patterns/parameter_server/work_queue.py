@@ -163,16 +163,16 @@ class Patience:
         self._waits: dict[int, float] = {}
         self._took: deque[float] = deque(maxlen=32)
 
-    def begins(self, worker: int, now: float) -> None:
+    def record_start(self, worker: int, now: float) -> None:
         self._begun[worker] = now
 
-    def ends(self, worker: int, now: float) -> None:
+    def record_finish(self, worker: int, now: float) -> None:
         """Record that the worker has finished and asks for more work."""
         if (begun := self._begun.pop(worker, None)) is not None:
             self._took.append(now - begun)
         self._waits[worker] = now
 
-    def left(self, worker: int, now: float) -> float:
+    def remaining_s(self, worker: int, now: float) -> float:
         """Return the seconds that the worker must still wait."""
         if not self.shares:
             return 0.0

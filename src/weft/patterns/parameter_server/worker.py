@@ -43,7 +43,7 @@ class ParameterTransfer:
         self.borrows = borrows
 
         # Only a parameter that is not split across servers can alias a receive buffer.
-        sizes = {piece.name: piece.size for flat in connection.layouts for piece in flat.pieces}
+        sizes = {piece.name: piece.size for layout in connection.layouts for piece in layout.pieces}
         self.movable = {}
         self._strides = {}
         self._placeholders = {}  # what a parameter points at after its buffer is released
@@ -58,19 +58,19 @@ class ParameterTransfer:
         self._pulled_buffers = [torch.zeros_like(buffer) for buffer in self.running]
 
     @torch.no_grad()
-    def take(self, shards: Sequence[int]) -> None:
+    def load_parameters(self, shards: Sequence[int]) -> None:
         """Load the received values of ``shards`` into the model."""
         for shard in shards:
-            flat = self.connection.layouts[shard]
+            layout = self.connection.layouts[shard]
             can_alias = self.borrows or shard not in self.connection.lent
             if not can_alias:
                 self.connection.lent.discard(shard)  # released as soon as it is copied
 
             # Point each parameter at the received values if possible, and copy them otherwise.
-            pieces, running = flat.views(self.connection.pop_values(shard))
+            pieces, running = layout.views(self.connection.pop_values(shard))
             targets = []
             sources = []
-            for piece, values in zip(flat.pieces, pieces, strict=True):
+            for piece, values in zip(layout.pieces, pieces, strict=True):
                 p = self.replica.params[piece.name]
                 if can_alias and piece.name in self.movable:
                     p.data = values.as_strided(p.shape, self._strides[piece.name])
@@ -116,12 +116,12 @@ class ParameterTransfer:
         """
         missing = []
         send_buffers = self.connection.gradient_buffers()
-        for flat, memory in zip(self.connection.layouts, send_buffers, strict=True):
-            pieces, running = flat.views(memory)
+        for layout, memory in zip(self.connection.layouts, send_buffers, strict=True):
+            pieces, running = layout.views(memory)
             absent = []
             sources = []
             targets = []
-            for k, (piece, target) in enumerate(zip(flat.pieces, pieces, strict=True)):
+            for k, (piece, target) in enumerate(zip(layout.pieces, pieces, strict=True)):
                 entry = update.entries.get(piece.name)
                 if entry is None:
                     absent.append(k)
@@ -173,9 +173,9 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     shards = connection.pull(order.version, order.included_version)
                 else:
                     shards = connection.pull(order.version, exact=pattern.predicts)
-                transfer.take(shards)
+                transfer.load_parameters(shards)
                 if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
-                    connection.endpoint.look((), "a check for messages")
+                    connection.endpoint.poll((), "a check for messages")
                 pulled_at = time.perf_counter()
                 lookup.begin(order.version)
 

@@ -18,7 +18,7 @@ from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.preflight.trial_step import snapshot, written
 from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names
 from weft.patterns.training.batches import BatchLoader
-from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating, first_evaluation
+from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
 from weft.patterns.training.pictures import has_picture, picture_of
 from weft.patterns.training.precision import full_precision
 from weft.task import Task, goals_of
@@ -52,7 +52,7 @@ def trial_evaluation(
         )
     writes = next((f"{name}.evaluate writes to parameter {n}" for n in written(params, before)), "")
     shapes = {metric: tuple(total.shape) for metric, (total, _) in sums.items()}
-    totals = Totals(task, shapes)
+    totals = MetricTotals(task, shapes)
     totals.add(sums)
     goals = goals_of(task, totals.summary())
     return EvaluationFindings(shapes, with_gradients, writes, goals, keeps)
@@ -96,7 +96,7 @@ def stateful_metric_warning(
     """
     try:
         with evaluating(model, gradients):
-            totals = Totals(task, shapes)
+            totals = MetricTotals(task, shapes)
             totals.add(evaluate_batch(task, model, first))
             alone = totals.summary()
             evaluate_batch(task, model, second)
@@ -123,7 +123,7 @@ def batch_dependent_metric_warning(
     """
 
     def summary(*batches: Any) -> dict[str, float]:
-        totals = Totals(task, shapes)
+        totals = MetricTotals(task, shapes)
         for batch in batches:
             totals.add(evaluate_batch(task, model, batch))
         return totals.summary()

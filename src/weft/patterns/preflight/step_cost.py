@@ -48,7 +48,7 @@ def measure_step_cost(
     ):
         return None
     local, whole = (min(n, facts.train_examples or n) for n in (-(-config.batch // shares), config.batch))
-    is_light = shares * facts.activation_bytes + sum(p.nbytes for p in facts.params) <= LIGHT_BYTES
+    is_light = shares * facts.activation_bytes + facts.param_bytes <= LIGHT_BYTES
     sizes = [local, whole] * LIGHT_REPEATS if is_light else [local] if local < 2 * FEW else [FEW, local, FEW]
     gradient_s: dict[int, list[float]] = {size: [] for size in sizes}
     optimizer_s = []

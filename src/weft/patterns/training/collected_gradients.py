@@ -9,13 +9,13 @@ from torch import Tensor, nn
 
 from weft.errors import TaskError
 from weft.patterns.training.memory_layout import in_layout_of
-from weft.patterns.update import Dense, Entry, Rows, Update
+from weft.patterns.update import Dense, Entry, SparseEntry, Update
 
 
 def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
     """Add the parameters' gradients to the update ``into``, and return that update.
 
-    Dense gradients are not copied. The parameters named in ``sparse`` get ``Rows`` entries. A dense parameter
+    Dense gradients are not copied. The parameters named in ``sparse`` get ``SparseEntry`` entries. A dense parameter
     without a gradient gets no entry instead of zeros, because optimizers such as AdamW update a parameter even
     if its gradient is zero.
     """
@@ -42,7 +42,7 @@ def assign_gradients(update: Update, params: Mapping[str, nn.Parameter]) -> None
             p.grad = coalesced(entry)
 
 
-def coalesced(rows: Rows) -> Tensor:
+def coalesced(rows: SparseEntry) -> Tensor:
     """Return ``rows`` as a coalesced sparse tensor. The indices must be sorted and unique."""
     return torch.sparse_coo_tensor(
         rows.indices[None], rows.values, rows.shape, is_coalesced=True, check_invariants=False
@@ -53,7 +53,7 @@ def dense(entry: Entry) -> Tensor:
     return entry.tensor if isinstance(entry, Dense) else coalesced(entry).to_dense()
 
 
-def sparse_rows(name: str, p: nn.Parameter) -> Rows:
+def sparse_rows(name: str, p: nn.Parameter) -> SparseEntry:
     if p.grad is None:
         grad = torch.sparse_coo_tensor(torch.zeros(1, 0, dtype=torch.int64), p.new_zeros(0, *p.shape[1:]), p.shape)
     elif p.grad.is_sparse:
@@ -63,4 +63,4 @@ def sparse_rows(name: str, p: nn.Parameter) -> Rows:
             f"Parameter {name!r} had sparse gradients at first, but now has a dense one. Use it only in sparse "
             "lookups, or make it dense (sparse=False)."
         )
-    return Rows(grad.coalesce().indices()[0], grad.coalesce().values(), tuple(p.shape))
+    return SparseEntry(grad.coalesce().indices()[0], grad.coalesce().values(), tuple(p.shape))

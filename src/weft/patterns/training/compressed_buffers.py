@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from weft.codecs.base import Exchanging, Gather, Keys, Sum
+from weft.codecs.base import CodecKeys, Exchanging, Gather, Sum
 from weft.codecs.error_feedback import CodecWrapper, MomentumCorrection, by_name
 from weft.codecs.factory import build
 from weft.codecs.momentum import Momentum, RunningMomentum
-from weft.codecs.spec import NONE, Spec, is_compressed, parse
+from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
 from weft.comm.link import Link
 from weft.config import COMMON_PART, part_of
 from weft.data.seeding import key_int
@@ -157,7 +157,7 @@ class CompressedBuffers(FlatBuffers):
         self,
         params: Mapping[str, nn.Parameter],
         link: Link,
-        spec: Spec,
+        spec: CodecSpec,
         *,
         seed: int,
         momentum: Momentum | None,
@@ -190,7 +190,7 @@ class CompressedBuffers(FlatBuffers):
         """Return the exchanges of a bucket's compressed tensors. All other tensors are sent by ``finish``."""
         rank, world, slices = self.link.rank, self.link.world, self.bucket_slices[bucket]
         return [
-            part.feedback.exchange(slices[part.buffer], Keys(key_int(self.seed, "codec", k), number, rank), world)
+            part.feedback.exchange(slices[part.buffer], CodecKeys(key_int(self.seed, "codec", k), number, rank), world)
             for k, part in enumerate(self.parts)
             if part.bucket == bucket
         ]

@@ -121,7 +121,7 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
     return checked
 
 
-class Totals:
+class MetricTotals:
     """Accumulates the results of ``evaluate_batch`` over a validation set.
 
     All sums and counts are stored in one flat tensor, so that a single collective can combine them across ranks.

@@ -47,7 +47,7 @@ class WorkerModel:
         self.step = 0
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
         self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
-        self.drawn = 0.0  # the weight of this worker's local batch
+        self.local_weight = 0.0  # the weight of this worker's local batch
         self.epoch_ended = False
         self.report = StepReport()
         self.optimizer_step_s = 0.0  # the duration of the last optimizer step
@@ -125,8 +125,12 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         for name, entry in update.entries.items():
             yield name, dense(entry)
 
-    def parameters(self, step: int) -> None:
+    def after_step(self, step: int) -> None:
         """Exchange parameters after the optimizer step, if needed. ``step`` is the number of completed updates."""
+        self.parameters(step)
+
+    def parameters(self, step: int) -> None:
+        """The former name of ``after_step``, which patterns written for earlier releases override."""
 
     def check_task(self, method: str) -> None:
         """Raise an error if the task has modified memory that this worker shares with other workers.

@@ -31,7 +31,7 @@ from weft.patterns.training.compressed_buffers import (
 from weft.patterns.training.exchange import Exchange, WorkerModel, request_flags
 from weft.patterns.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
-from weft.patterns.update import Dense, Entry, Rows, Update, multiply
+from weft.patterns.update import Dense, Entry, SparseEntry, Update, multiply
 from weft.task import Task
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class RunningBuffers:
         """
         self.link = link
         synced = {n: b for n, b in replica.running.items() if only is None or n in only}
-        self.number = len(synced)
+        self.count = len(synced)
         self.floats = [b for b in synced.values() if b.is_floating_point()]
         self.integers = [b for b in synced.values() if not b.is_floating_point()]
         self.elsewhere = [b for n, b in synced.items() if n in elsewhere]
@@ -67,7 +67,7 @@ class RunningBuffers:
     def stage(self, scale: float) -> list[Tensor]:
         """Return the floating-point buffers multiplied by ``scale``, for the caller to include in its all-reduce.
 
-        ``scale`` is this worker's weight in the mean. Call ``take`` after the all-reduce.
+        ``scale`` is this worker's weight in the mean. Call ``finish`` after the all-reduce.
         """
         for buffer in self.elsewhere:  # these values are stale, so they must not contribute
             if buffer.is_floating_point():
@@ -79,7 +79,7 @@ class RunningBuffers:
             torch.mul(buffer, scale, out=staged)
         return self.staged
 
-    def take(self, correction: float) -> None:
+    def finish(self, correction: float) -> None:
         """Finish the synchronization after the all-reduce. All ranks must call this together.
 
         The reduced floating-point values are multiplied by ``correction`` and copied into the model's buffers. Integer
@@ -99,10 +99,10 @@ class RunningBuffers:
             torch._foreach_copy_(self.floats, self.staged)
 
     def all_reduce(self, scale: float, correction: float) -> None:
-        """Synchronize the buffers in a collective of their own. See ``stage`` and ``take`` for the arguments."""
+        """Synchronize the buffers in a collective of their own. See ``stage`` and ``finish`` for the arguments."""
         if staged := self.stage(scale):
             self.link.all_reduce(staged)
-        self.take(correction)
+        self.finish(correction)
 
 
 def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
@@ -218,9 +218,9 @@ class GradientAllReduce(Exchange):
             self.presence.fill_(1.0)
         elif touched:
             self.presence[[self.position[n] for n in touched]] = 1.0
-        if self.running.number != len(replica.running):
+        if self.running.count != len(replica.running):
             self.running = self._make_running()
-        staged = self.running.stage(replica.drawn / replica.total_examples)
+        staged = self.running.stage(replica.local_weight / replica.total_examples)
 
         self._exchange([*staged, self.tail])
 
@@ -240,9 +240,9 @@ class GradientAllReduce(Exchange):
             self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
         correction = replica.total_examples / sum(weights)  # 1 unless local batches or the task's counts are uneven
         multiply(self.flat.sums, correction)  # empty if the exchange keeps no sums on this rank
-        self.running.take(correction)
+        self.running.finish(correction)
         if any(late_buffers):
-            self.reduce_late_buffers(replica.drawn / replica.total_examples, correction)
+            self.reduce_late_buffers(replica.local_weight / replica.total_examples, correction)
         self.last_local_update = update if self.narrow else None
         return self._combined(update, correction, present)
 
@@ -335,7 +335,7 @@ class GradientAllReduce(Exchange):
                 entries[name] = Dense(self.flat.views[name])
             else:
                 rows = update.entries[name]
-                assert isinstance(rows, Rows)
+                assert isinstance(rows, SparseEntry)
                 entries[name] = self._gather(rows, correction)
         return Update(entries, sum(self.replica.report.weights), update.version)
 
@@ -353,8 +353,8 @@ class GradientAllReduce(Exchange):
         if isinstance(self.flat, CompressedBuffers) and self.flat.momentum is not None and not compressed:
             self.flat.begin_with(*extract_velocity(self.replica, self.flat.momentum))
 
-    def _gather(self, rows: Rows, correction: float) -> Rows:
+    def _gather(self, rows: SparseEntry, correction: float) -> SparseEntry:
         indices: Tensor = torch.cat(self.link.all_gather(rows.indices))
         values = torch.cat(self.link.all_gather(rows.values)) * correction
         synced = torch.sparse_coo_tensor(indices[None], values, rows.shape, check_invariants=False).coalesce()
-        return Rows(synced.indices()[0], synced.values(), rows.shape)
+        return SparseEntry(synced.indices()[0], synced.values(), rows.shape)

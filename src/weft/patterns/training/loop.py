@@ -1,7 +1,7 @@
 """The training loop that patterns share.
 
 Each step computes the gradients of a local batch, calls ``Exchange.gradients``, steps the optimizer, calls
-``Exchange.parameters``, and yields a SafePoint. The pattern supplies the replica and the Exchange.
+``Exchange.after_step``, and yields a SafePoint. The pattern supplies the replica and the Exchange.
 
 This is a hot path, so avoid per-tensor objects and expensive checks here. bench/step.py measures its overhead.
 """
@@ -104,7 +104,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             # Step the optimizer, and exchange the parameters.
             replica.apply(update)
             del update  # free these gradients before the next step allocates its own
-            exchange.parameters(replica.step)
+            exchange.after_step(replica.step)
             ended = has_ended()
             if ended or exchange.stop:
                 exchange.flush()

@@ -30,7 +30,7 @@ from weft.patterns.training.batches import BatchLoader, check_loss
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
 from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, report_once, weighted_batch
-from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
+from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gpu_clock import GpuClock
@@ -159,7 +159,7 @@ class Replica(WorkerModel):
         update = self.attached = collect_gradients(
             self.params, self.sparse, Update({}, weight, self.step, self.ctx.rank)
         )
-        self.drawn = weight
+        self.local_weight = weight
         r = self.report
         r.losses, r.weights, r.examples = [loss_sum], [weight], draw.total
         if gpu is None:
@@ -305,11 +305,11 @@ class Replica(WorkerModel):
         if self.ctx.rank == 0:
             emit_picture(self.ctx, self.task, self.model)
 
-    def evaluate_part(self, share: int, shares: int) -> Totals:
+    def evaluate_part(self, share: int, shares: int) -> MetricTotals:
         """Split the validation set into ``shares`` parts, and return the metric totals of part ``share``."""
         ctx = self.ctx
         size = max(1, EVAL_BATCH_FACTOR * math.ceil(ctx.config.batch / self.shares / self.pieces))
-        totals = Totals(self.task, ctx.facts.sums)
+        totals = MetricTotals(self.task, ctx.facts.sums)
         least = ctx.facts.least_examples  # BatchNorm without running statistics has the same minimum in eval mode
         shares = min(shares, max(1, self.num_test // least))
         mine = indices_for_rank(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)

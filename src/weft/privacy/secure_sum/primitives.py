@@ -24,7 +24,7 @@ MASK_CHUNK = 1 << 16  # elements masked at once
 ECDSA = ec.ECDSA(hashes.SHA256())
 
 
-class Layout(NamedTuple):
+class RingLayout(NamedTuple):
     """The length of a ``RingVector``: its numbers of 64-bit and of 32-bit elements."""
 
     wide: int
@@ -38,7 +38,7 @@ class Layout(NamedTuple):
 class RingVector:
     """A vector of integers that wrap around: a few modulo 2**64, for statistics, and many modulo 2**32."""
 
-    def __init__(self, layout: Layout, data: bytes | None = None) -> None:
+    def __init__(self, layout: RingLayout, data: bytes | None = None) -> None:
         self.data = bytearray(layout.nbytes if data is None else data)
         self.wide = np.frombuffer(self.data, "<u8", layout.wide)
         self.narrow = np.frombuffer(self.data, "<u4", layout.narrow, self.wide.nbytes)
@@ -68,7 +68,7 @@ class Terms:
 
     roster: Mapping[str, ec.EllipticCurvePublicKey]
     threshold: int
-    layout: Layout
+    layout: RingLayout
     context: bytes
 
     def sign(self, key: ec.EllipticCurvePrivateKey, *statement: object) -> bytes:

@@ -16,7 +16,7 @@ from weft.machine.linux import die_with_parent
 from weft.report.history import History
 from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
-from weft.report.trackers.upload import Upload
+from weft.report.trackers.upload import TrackerUpload
 from weft.report.trackers.upload_process import MODULE, one_line_error
 from weft.utils.safe_text import sanitize
 
@@ -41,7 +41,7 @@ def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
         return sys.stdin.readline().strip() or "failed"
 
     try:
-        Upload(tracker, RunFolder.open(run_dir), notify).follow(wait_for_end)
+        TrackerUpload(tracker, RunFolder.open(run_dir), notify).follow(wait_for_end)
     except Exception as error:
         print(sanitize(traceback.format_exc()), file=sys.stderr, flush=True)
         notify("error", one_line_error(error))
@@ -54,7 +54,7 @@ def upload_after_run(tracker: str, run_dir: str) -> int:
         folder = RunFolder.open(run_dir)
         with folder.locked():
             status = History(events_of(folder)).status or "failed"
-            Upload(tracker, folder, lambda _, text: print(sanitize(text))).follow(lambda _: status)
+            TrackerUpload(tracker, folder, lambda _, text: print(sanitize(text))).follow(lambda _: status)
     except Exception as error:
         print(f"error: {sanitize(one_line_error(error))}.", file=sys.stderr)
         return 1

@@ -14,7 +14,7 @@ from mlflow.entities import Metric
 from mlflow.exceptions import MlflowException
 
 from weft.report.redaction import Redaction
-from weft.report.trackers.scalars import Row
+from weft.report.trackers.scalars import ScalarRow
 
 STATUSES = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED"}
 SQLITE = "sqlite:///"
@@ -64,7 +64,7 @@ class MlflowRun:
             if tags.get(f"resumed.{name}", params.get(name, value)) != value:
                 mlflow.set_tag(f"resumed.{name}", value)
 
-    def log(self, rows: Sequence[Row]) -> None:
+    def log(self, rows: Sequence[ScalarRow]) -> None:
         metrics = [
             Metric(self._name(name), value, int(row.time * 1000), row.step)
             for row in rows

@@ -8,7 +8,7 @@ from weft.events import Event, number
 from weft.report.run_state import RunState, activity_seconds
 
 
-class Row(NamedTuple):
+class ScalarRow(NamedTuple):
     step: int
     time: float
     values: dict[str, float]
@@ -32,17 +32,17 @@ class Scalars(RunState):
     def _add_loss(self, step: int, loss: float) -> None:
         self._new_losses[step] = loss
 
-    def rows(self, event: Event) -> list[Row]:
+    def rows(self, event: Event) -> list[ScalarRow]:
         """Add ``event`` and return its rows."""
         self._new_losses.clear()
         self.add(event)
-        rows = [Row(step, event.time, {"train/loss": loss}) for step, loss in self._new_losses.items()]
+        rows = [ScalarRow(step, event.time, {"train/loss": loss}) for step, loss in self._new_losses.items()]
         values = _values(event)
         if event.kind == "ticks" and event.step > self._speed_step and self.speed.examples_per_s:
             self._speed_step = event.step
             values["train/examples_per_s"] = self.speed.examples_per_s
         if values:
-            rows.append(Row(event.step, event.time, {name: float(number(v)) for name, v in values.items()}))
+            rows.append(ScalarRow(event.step, event.time, {name: float(number(v)) for name, v in values.items()}))
         return rows
 
 

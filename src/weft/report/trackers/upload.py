@@ -15,7 +15,7 @@ import msgspec
 from weft.config import REPORT, RunFolder, write_atomically
 from weft.events import Event
 from weft.report.html import read_plan, render_for_upload
-from weft.report.trackers.scalars import Row, Scalars
+from weft.report.trackers.scalars import ScalarRow, Scalars
 from weft.report.trackers.settings import settings_of
 from weft.report.trackers.upload_process import one_line_error, tracker_folder
 from weft.serialization.bounded_json import decode_json
@@ -37,7 +37,7 @@ class TrackedRun(Protocol):
     identity: dict[str, str]
     address: str
 
-    def log(self, rows: Sequence[Row]) -> None: ...
+    def log(self, rows: Sequence[ScalarRow]) -> None: ...
 
     def attach(self, report: Path) -> None: ...
 
@@ -63,7 +63,7 @@ def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> Tracked
     return WandbRun(name, settings, before)
 
 
-class Upload:
+class TrackerUpload:
     """The upload of one run to one tracker. ``notify(kind, text)`` shows a notice to the user."""
 
     def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[str, str], None]) -> None:
@@ -73,7 +73,7 @@ class Upload:
         self._run = open_run(tracker, folder, before.identity)
         self._sent = before.sent if self._run.identity.get("id") == before.identity.get("id") else 0
         self._read = 0
-        self._rows: list[Row] = []  # read but not yet sent
+        self._rows: list[ScalarRow] = []  # read but not yet sent
         self._scalars = Scalars()
         self._save_bookmark()
         notify("tracker", hide_passwords(f"{tracker}: {self._run.address}"))

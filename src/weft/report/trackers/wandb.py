@@ -10,7 +10,7 @@ from typing import Any
 
 import wandb
 
-from weft.report.trackers.scalars import Row
+from weft.report.trackers.scalars import ScalarRow
 
 #: The x axis of all charts. W&B's own step must increase, so it would drop late reports from slower workers and steps
 #: that are repeated after a restart.
@@ -49,7 +49,7 @@ class WandbRun:
         else:
             self.address = str(run.url)
 
-    def log(self, rows: Sequence[Row]) -> None:
+    def log(self, rows: Sequence[ScalarRow]) -> None:
         for row in rows:
             self._run.log({**row.values, STEP: row.step, "_timestamp": row.time})
 

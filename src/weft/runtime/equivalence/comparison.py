@@ -24,13 +24,13 @@ BLOCK = 1 << 20  # the elements that are compared at a time
 
 
 @full_precision()
-def compare(seat: ProcessHandle) -> None:
+def compare(handle: ProcessHandle) -> None:
     """Compare each step's gradients and then its update, and stop at the first that exceeds the tolerance.
 
     Once the gradients agree, the reference updates its parameters with the values of the workers' gradients. AdamW
     would otherwise amplify the rounding errors of gradients near 0.
     """
-    request = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
+    request = msgspec.convert(handle.spec.payload, EquivalenceRequest, strict=False)
     torch.set_num_threads(request.config.threads)
     reference = ReferenceLoop(request, load_in_full_precision(request.config.task))
     folder = Path(request.folder)
@@ -71,7 +71,7 @@ def compare(seat: ProcessHandle) -> None:
         steps=steps,
         agrees_by_shares=agrees_by_shares,
     )
-    seat.send({"found": msgspec.to_builtins(found)})
+    handle.send({"found": msgspec.to_builtins(found)})
 
 
 def measure_tolerance(request: EquivalenceRequest, reference: ReferenceLoop, rerun: Callable[[], object]) -> float:

@@ -56,16 +56,16 @@ def load_in_full_precision(ref: TaskRef) -> Task:
 
 
 @full_precision()
-def take_steps(seat: ProcessHandle) -> None:
+def take_steps(handle: ProcessHandle) -> None:
     """Run and record the first steps of the distributed run."""
-    request = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
-    rank = seat.spec.member
+    request = msgspec.convert(handle.spec.payload, EquivalenceRequest, strict=False)
+    rank = handle.spec.member
     recorder = StepRecorder(Path(request.folder), rank)
     names = [group.name for group in groups_of_rank(request.config, request.facts, rank)]
     with (
-        open_links(seat, request.config, names) as links,
+        open_links(handle, request.config, names) as links,
         first_steps(
-            seat,
+            handle,
             links,
             request.config,
             request.facts,

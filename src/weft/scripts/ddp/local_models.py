@@ -93,7 +93,7 @@ class LocalModel(Reducer):
             exchange.gradients(replica.no_gradients())
             replica.step += 1
             self.is_averaged = exchange.is_global and exchange.is_due(replica.step)
-            exchange.parameters(replica.step)
+            exchange.after_step(replica.step)
         self.has_step = self.is_loaded = False
 
     def average(self) -> bool:
@@ -107,7 +107,7 @@ class LocalModel(Reducer):
         return True
 
 
-class Coordinator:
+class AveragingCoordinator:
     """Coordinates the local models of one worker with those of the others."""
 
     def __init__(self, link: Link, warn: Callable[[str], None], after_round: Callable[[], None]) -> None:

@@ -26,7 +26,7 @@ from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later
 from weft.scripts.ddp.interception import eager
-from weft.scripts.ddp.local_models import Coordinator, LocalModel, Reason
+from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.reducer import AllReducer, Reducer
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
@@ -59,7 +59,7 @@ class DDPRun:
         self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
         self.has_settings = self.world > 1 and describe_pattern(recorder.config) != "allreduce"
         self.reducers: list[Reducer] = []
-        self.coordinator: Coordinator | None = None
+        self.coordinator: AveragingCoordinator | None = None
         self.clock, self.obstacle = StepClock(), ""
         self.in_backward = self.finished = self._has_gradients = False
         self._facts: Facts | None = None  # of the first wrapped model
@@ -90,9 +90,7 @@ class DDPRun:
         facts = facts_of(ddp.module, config, self.rendezvous.hosts, checks=self.has_settings and not why)
         self._facts = self._facts or facts
         if why or self.world == 1 or (ddp.device.type != "cpu" and not self.has_settings):  # NCCL is best left to torch
-            self._unmanaged[ddp] = (
-                0 if why else ring_all_reduce_bytes(sum(p.nbytes for p in facts.params if p.trainable), self.world)
-            )
+            self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.trainable_bytes, self.world)
             return
         self._forget_unused()
         link = open_link(self.rendezvous, config, facts, ddp.device)
@@ -116,7 +114,9 @@ class DDPRun:
     def _watch_links(self) -> None:
         if self.is_local and self.coordinator is None:
             assert self.link is not None
-            self.coordinator = Coordinator(self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round)
+            self.coordinator = AveragingCoordinator(
+                self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round
+            )
             self.process.patches.before(torch, "save", self._before_save)
             for name in dir(dist.ProcessGroup):
                 if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):

@@ -12,7 +12,7 @@ from weft.driver import Interrupts
 from weft.errors import Incompatible, Interrupted, MemberFailed, NotEquivalent
 from weft.scripts.console import Warnings, own_streams, write
 from weft.scripts.equivalence import file_guard
-from weft.scripts.spec import Request, ScriptSpec, TrialSettings, say
+from weft.scripts.spec import ScriptRequest, ScriptSpec, TrialSettings, say
 from weft.scripts.supervisor import OutputSinks, open_session, supervise_script
 
 #: Trials disable trackers and compilation, and use full float32 precision on GPUs.
@@ -54,7 +54,7 @@ def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts)
     world, journal = spec.workers, Path(settings.journal)
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
     journal.mkdir()
-    plain = Request(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)
+    plain = ScriptRequest(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)
     spec = msgspec.structs.replace(spec, request=plain, restarts=0, environment=ENVIRONMENT, trial=settings)
     sinks = OutputSinks(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
     try:

@@ -45,7 +45,7 @@ CAUSES = """Likely causes:
   - The script updates other state from its local batch. Update it from run.mean(...) or run.gather(...)."""
 
 
-class Trial:
+class EquivalenceTrial:
     """An observer of the script's loop that ends the process after the last checked step.
 
     Args:

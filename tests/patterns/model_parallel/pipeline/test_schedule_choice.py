@@ -26,7 +26,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     choose,
     worthwhile_microbatches,
 )
-from weft.report.exporters import Silent
+from weft.report.exporters import SilentObserver
 from weft.testing import throttle
 
 QUICK, SLOW = LinkSpeed(10e-6, 1e10), LinkSpeed(0.2, 1e5)
@@ -68,7 +68,7 @@ def resolved(
     monkeypatch.setattr(importlib.import_module("weft.driver.planning.auto_choices"), "measure", measuring)
     pattern = registry.build(config.pattern, config.pattern_options)
     link = LinkSpec(transport, config.workers, 60.0)
-    return resolve(config, facts, pattern, link, Hosts(), Silent())  # type: ignore[arg-type]
+    return resolve(config, facts, pattern, link, Hosts(), SilentObserver())  # type: ignore[arg-type]
 
 
 def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
@@ -124,7 +124,7 @@ def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.
     measuring = Measuring(QUICK, {(2, 3): SLOW})
     monkeypatch.setattr(importlib.import_module("weft.driver.planning.auto_choices"), "measure", measuring)
     pattern, link = Mesh(data=2, pipeline=2), LinkSpec("tcp", 4, 60.0)
-    found = resolve(config, facts_of(microbatches=8), pattern, link, disjoint, Silent())  # type: ignore[arg-type]
+    found = resolve(config, facts_of(microbatches=8), pattern, link, disjoint, SilentObserver())  # type: ignore[arg-type]
     assert measuring.orders[0].pairs == [(0, 1), (2, 3)]
     assert taken(found)[0] == SCHEDULES[SLOW]
 

@@ -18,7 +18,7 @@ from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
-from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
+from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
 from weft.patterns.training.rng_state import preserve_host_rng
@@ -82,7 +82,7 @@ class ClientEvaluation:
         rng = keyed(self.replica.seed, "judged")
         return sorted(rng.choice(clients, MAX_EVALUATED, replace=False).tolist())
 
-    def _evaluate_clients(self, clients: Sequence[int], num_metrics: int) -> tuple[Tensor, Tensor, Totals]:
+    def _evaluate_clients(self, clients: Sequence[int], num_metrics: int) -> tuple[Tensor, Tensor, MetricTotals]:
         """Evaluate the global model and the personalized model of each client, and gather the results from all workers.
 
         Returns:
@@ -92,7 +92,7 @@ class ClientEvaluation:
         """
         replica, global_model = self.replica, self.training.global_model
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
-        personal_totals = Totals(replica.task, replica.ctx.facts.sums)
+        personal_totals = MetricTotals(replica.task, replica.ctx.facts.sums)
         global_model.set_start()
         for row, client in enumerate(clients):
             if client % replica.ctx.world != replica.ctx.rank:
@@ -108,7 +108,7 @@ class ClientEvaluation:
         personal_totals.join(replica.link, replica.ctx.device)
         return found[0], found[1], personal_totals
 
-    def _evaluate_model(self, client: int) -> Totals:
+    def _evaluate_model(self, client: int) -> MetricTotals:
         """Evaluate the worker's current model on the client's validation examples."""
         replica, examples = self.replica, self.validation[client]
         return evaluate_examples(self.training, replica.ctx.facts, replica.buffers, replica.test_batches, examples)
@@ -131,9 +131,9 @@ class ClientEvaluation:
 
 def evaluate_examples(
     training: ClientTrainer, facts: Facts, buffers: ModelBuffers, load: Callable[[Indices], Any], examples: Indices
-) -> Totals:
+) -> MetricTotals:
     """Evaluate a client's model on some validation ``examples``, without changing its ``buffers``."""
-    totals, size = Totals(training.task, facts.sums), EVAL_BATCH_FACTOR * training.batch
+    totals, size = MetricTotals(training.task, facts.sums), EVAL_BATCH_FACTOR * training.batch
     batches = np.split(examples, range(size, len(examples) - facts.least_examples + 1, size))
     with discard_writes(buffers.running_places), evaluating(training.model, facts.evaluates_with_gradients):
         for indices in batches:

@@ -55,7 +55,7 @@ def _gathered_bytes(split: ModelSplit) -> int:
     """
     facts = split.facts
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
-    rest = sum(p.nbytes for p in facts.params) - in_blocks
+    rest = facts.param_bytes - in_blocks
     gathered = largest if split.reshard_after_forward else in_blocks
     gathered += 2 * largest if facts.device != "cpu" else 0
     return (2 * rest + gathered + largest + max(rest, largest)) // split.layout.tensor

@@ -6,29 +6,29 @@ from collections.abc import Iterator
 
 from weft.comm.link import WORLD
 from weft.patterns.aspects import tail_numel
-from weft.patterns.base import Group
+from weft.patterns.base import CommGroup
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order
 from weft.patterns.model_parallel.pipeline.schedule_choice import channel_name
 
 
-def groups(split: ModelSplit) -> list[Group]:
+def groups(split: ModelSplit) -> list[CommGroup]:
     """Return the communication groups. The first one contains all workers."""
     layout = split.layout
     workers, tail = layout.world, 8 * tail_numel(layout.world, len(split.facts.params))
     gradients = max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank)
     along_axes = [
-        Group(axis, ranks, gradients if axis == DATA else tail)
+        CommGroup(axis, ranks, gradients if axis == DATA else tail)
         for axis in AXES
         if 1 < getattr(layout, axis) < workers
         for ranks in layout.groups(axis)
     ]
     of_all = tail + (gradients if layout.data == workers else 0)
-    return [Group(WORLD, tuple(range(workers)), of_all), *along_axes, *_between_stages(split)]
+    return [CommGroup(WORLD, tuple(range(workers)), of_all), *along_axes, *_between_stages(split)]
 
 
-def _between_stages(split: ModelSplit) -> Iterator[Group]:
+def _between_stages(split: ModelSplit) -> Iterator[CommGroup]:
     """Yield a two-worker group for each channel between pipeline workers. Each direction has its own group."""
     if split.chosen is None:
         return
@@ -37,4 +37,4 @@ def _between_stages(split: ModelSplit) -> Iterator[Group]:
     for sender, receiver in channel_order(split.chosen.program):
         for row in split.layout.groups(PIPELINE):
             pair = tuple(sorted((row[sender], row[receiver])))  # a link lists its members in rank order
-            yield Group(channel_name(sender, receiver), pair, nbytes, aside=True)
+            yield CommGroup(channel_name(sender, receiver), pair, nbytes, aside=True)

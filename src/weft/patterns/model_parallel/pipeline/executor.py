@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from weft.comm.channel import Channel, NcclChannel, close_all, fail_together
+from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_together
 from weft.errors import CommError, PeerLost
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
@@ -80,9 +80,9 @@ class PipelineExecutor:
         ]
         orders = channel_order(self.program)
         self.rank, self.order = pipeline_group[pipeline_rank], issue_order(self.program, pipeline_rank)
-        kind = NcclChannel if ctx.link.transport == "nccl" else Channel
-        self.outgoing: dict[int, Channel] = {}  # by the peer's pipeline rank
-        self.incoming: dict[int, Channel] = {}
+        kind = NcclChannel if ctx.link.transport == "nccl" else TensorChannel
+        self.outgoing: dict[int, TensorChannel] = {}  # by the peer's pipeline rank
+        self.incoming: dict[int, TensorChannel] = {}
         for at, to in orders:
             if at == pipeline_rank:
                 self.outgoing[to] = kind(groups[channel_name(at, to)], True, pipeline_group[to], deadline_s)
@@ -98,7 +98,7 @@ class PipelineExecutor:
         return sum(channel.waited_s for channel in self.channels)
 
     @property
-    def channels(self) -> list[Channel]:
+    def channels(self) -> list[TensorChannel]:
         return [*self.outgoing.values(), *self.incoming.values()]
 
     def step(

@@ -22,6 +22,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     PipelineOptions,
     check_pipeline_options,
 )
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -61,9 +62,7 @@ class Pipeline(SplitPattern):
         "how combined": "not combined: micro-batch gradients accumulate on the worker that holds the parameter",
     }
 
-    stages: int | None = field(
-        default=None, metadata={"doc": "Number of workers in the pipeline. Defaults to all workers."}
-    )
+    stages: int | None = option_field(None, "Number of workers in the pipeline. Defaults to all workers.")
     schedule: str = field(default="auto", metadata=SCHEDULE)
     microbatches: int = field(default=0, metadata=MICROBATCHES)
     stages_per_worker: int = field(default=0, metadata=PER_WORKER)

@@ -164,7 +164,7 @@ def worthwhile_microbatches(facts: Facts, config: Config, layout: Layout, chunks
     key = config.measured.pipeline.of if config.measured and config.measured.pipeline else ""  # SplitPlacement.key
     if recorded := re.fullmatch(rf"{layout}, .* (\d+) micro-batches by size, .* chunks={chunks}", key):
         return int(recorded[1])
-    nbytes = facts.activation_bytes + sum(p.nbytes for p in facts.params)
+    nbytes = facts.activation_bytes + facts.param_bytes
     return min(math.ceil(nbytes / (config.grain_bytes * chunks)), most)
 
 
@@ -305,7 +305,7 @@ class ScheduleInputs:
         self.speed = speed or assumed_speed(facts)
         self.cores, self.per_host = facts.cores, facts.per_host
         self.memory_bytes = facts.room_for(here := max(1, facts.per_host)) / here or math.inf
-        ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, sum(p.nbytes for p in facts.params if p.trainable))
+        ratio = 1 + 1 + facts.optimizer.state_bytes / max(1, facts.trainable_bytes)
         self.state = [0.0] * len(self.pipeline.items)
         cut = facts.tensor.parameters if facts.tensor and asked.tensor > 1 else ()
         for p in facts.params:

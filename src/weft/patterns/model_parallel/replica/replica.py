@@ -240,7 +240,7 @@ class SplitReplica(Replica):
         """Return the names of the parameters that received a gradient from this worker's local batch."""
         if self.layout.sharded > 1:
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
-        if not self.drawn:
+        if not self.local_weight:
             return ()
         return update.entries
 

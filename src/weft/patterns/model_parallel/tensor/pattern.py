@@ -12,6 +12,7 @@ from typing import ClassVar
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import SEQUENCE, Layout
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,7 @@ class Tensor(SplitPattern):
         "how combined": "sum",
     }
 
-    degree: int | None = field(default=None, metadata={"doc": "Tensor-parallel degree. Defaults to all workers."})
+    degree: int | None = option_field(None, "Tensor-parallel degree. Defaults to all workers.")
     sequence: bool = field(default=False, metadata=SEQUENCE)
 
     def __post_init__(self) -> None:

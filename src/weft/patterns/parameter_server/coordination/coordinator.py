@@ -18,12 +18,12 @@ from weft.patterns.parameter_server.coordination.checkpoint_builder import Check
 from weft.patterns.parameter_server.coordination.distributed_evaluation import DistributedEvaluation
 from weft.patterns.parameter_server.coordination.worker_presence import WorkerPresence
 from weft.patterns.parameter_server.serving.message_validation import problem_of_model
-from weft.patterns.parameter_server.serving.server import Handlers, Server
+from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
-from weft.patterns.training.evaluation import Totals
+from weft.patterns.training.evaluation import MetricTotals
 
 
 class Coordinator:
@@ -35,7 +35,7 @@ class Coordinator:
         may_lead: A callback that returns False while an election is undecided.
     """
 
-    def __init__(self, server: Server, poll: Callable[[], None], may_lead: Callable[[], bool]) -> None:
+    def __init__(self, server: ShardServer, poll: Callable[[], None], may_lead: Callable[[], bool]) -> None:
         self.server, self.poll, self.may_lead = server, poll, may_lead
         self.ctx = ctx = server.ctx
         self.rank, self.pattern, self.voter = server.rank, server.pattern, server.voter
@@ -44,7 +44,7 @@ class Coordinator:
         is_open, patience = config.max_workers > 0, Patience(self.pattern.patience)
         self.presence = WorkerPresence(ctx.world, config.min_workers, is_open, patience, self.endpoint.deadline_s)
         self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
-        self.evaluation = DistributedEvaluation(Totals(ctx.task, ctx.facts.sums))
+        self.evaluation = DistributedEvaluation(MetricTotals(ctx.task, ctx.facts.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.stopping = False
         self.announced = server.version  # the last update that was reported
@@ -202,7 +202,7 @@ class Coordinator:
             if order is not None:
                 self.presence.idle.remove(worker)
                 if isinstance(order, m.TrainOrder):
-                    self.presence.patience.begins(worker, time.monotonic())
+                    self.presence.patience.record_start(worker, time.monotonic())
                 self.send_order(worker, order)
 
     def send_order(self, worker: int, order: m.TrainOrder | m.EvaluateOrder) -> None:
@@ -212,17 +212,17 @@ class Coordinator:
         which saves the worker a round trip.
         """
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
-        if first is None or isinstance(order, m.EvaluateOrder) or order.version > first.holding.version:
+        if first is None or isinstance(order, m.EvaluateOrder) or order.version > first.store.version:
             self.outbox.send(worker, order)
             return
-        included_version = msgspec.structs.replace(order, included_version=first.holding.version)
+        included_version = msgspec.structs.replace(order, included_version=first.store.version)
         self.server.reads.send_values(worker, first, included_version, first.read_versions.get(worker, -1))
 
     def work_for(self, worker: int, reachable: Collection[int]) -> m.TrainOrder | m.EvaluateOrder | None:
         server, evaluation = self.server, self.evaluation
         if (part := evaluation.take(worker)) is not None:
             return m.EvaluateOrder(server.epoch, evaluation.number, part, evaluation.parts, server.version)
-        share = self.queue.take(worker, not self.presence.patience.left(worker, time.monotonic()), reachable)
+        share = self.queue.take(worker, not self.presence.patience.remaining_s(worker, time.monotonic()), reachable)
         # A closed batch may not be applied yet. In that case the worker's read waits for it.
         version = self.closing.version if self.queue.bound is None else self.queue.lowest
         return None if share is None else m.TrainOrder(server.epoch, share.batch, share.share, version)
@@ -312,7 +312,7 @@ class Coordinator:
     def parts(self) -> dict[str, Any]:
         """Gather the shards and return the contents of a checkpoint."""
         server = self.server
-        self.states = {n: shard.holding.state() for n, shard in server.shards.items()}
+        self.states = {n: shard.store.state() for n, shard in server.shards.items()}
         for shard, chain in enumerate(self.voter.view.chains):
             if shard not in self.states:
                 self.outbox.send(chain[0], m.Collect(server.epoch, shard, server.version))

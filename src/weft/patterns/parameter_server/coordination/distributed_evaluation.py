@@ -8,13 +8,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from weft.patterns.training.evaluation import Totals
+from weft.patterns.training.evaluation import MetricTotals
 
 
 class DistributedEvaluation:
     """A tracker that assigns parts of the validation set to workers and sums the results in a fixed order."""
 
-    def __init__(self, totals: Totals) -> None:
+    def __init__(self, totals: MetricTotals) -> None:
         self.totals = totals
         self.number = 0  # counts evaluations, to recognize late results of an earlier one
         self.workers: dict[int, int | None] = {}  # the worker of each part, or None if it is unassigned

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from weft.errors import PeerLost
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import ServerStatus, View, decide, majority
-from weft.patterns.parameter_server.serving.server import Handlers, Server
+from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 
 STAGGER_S = 0.15  # the delay between candidates, so that usually only the first one proposes
 RETRY_S = 0.1  # the retry interval after a denial, since the voter may have learned of the failure by then
@@ -54,7 +54,7 @@ class Candidate(Protocol):
 class ElectionManager:
     """The component of a server that detects failed servers, starts elections and votes in them."""
 
-    def __init__(self, server: Server, candidate: Candidate, members: int) -> None:
+    def __init__(self, server: ShardServer, candidate: Candidate, members: int) -> None:
         self.candidate = candidate
         self.server, self.endpoint, self.voter = server, server.endpoint, server.voter
         self.members, self.needed = members, majority(members)

@@ -11,9 +11,9 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.election import ElectionManager
 from weft.patterns.parameter_server.serving.served_shard import ServedShard
-from weft.patterns.parameter_server.serving.server import Handlers, Server
+from weft.patterns.parameter_server.serving.server import Handlers, ShardServer
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
-from weft.patterns.parameter_server.shard import ShardCopy
+from weft.patterns.parameter_server.shard import ShardStore
 
 EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.ViewInstalled, m.Join, m.Leave)
 
@@ -24,7 +24,7 @@ class Replication:
     ``dispatch`` is a callback that handles a message as if the message had just arrived.
     """
 
-    def __init__(self, server: Server, coordinator: Coordinator, dispatch: Callable[..., None]) -> None:
+    def __init__(self, server: ShardServer, coordinator: Coordinator, dispatch: Callable[..., None]) -> None:
         self.server, self.coordinator, self.dispatch = server, coordinator, dispatch
         self.ctx = ctx = server.ctx
         self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
@@ -114,7 +114,7 @@ class Replication:
         server.apply_scores(install.scores)  # the scores may belong to a shard's current version
         for number, shard in list(server.shards.items()):
             if self.rank in view.chains[number] and (number, self.rank) not in fresh:
-                self.bring(shard, install)
+                self.catch_up(shard, install)
             else:
                 shard.drop()
                 del server.shards[number]
@@ -134,17 +134,17 @@ class Replication:
                 self.dispatch(peer, state, payload)
         self.send_ready()
 
-    def bring(self, shard: ServedShard, install: m.Install) -> None:
+    def catch_up(self, shard: ServedShard, install: m.Install) -> None:
         """Bring a shard to the new view's version, applying its pending update if necessary."""
         if shard.pending is not None and shard.pending.version == install.version:
-            shard.holding.step(self.server.scale(install.norm))
+            shard.store.step(self.server.scale(install.norm))
         shard.drop()
         # Use new memory, because the old gradient may still be in flight to an excluded server.
-        shard.holding.take(shard.flat.memory(), frozenset(), [])
-        if shard.holding.version != install.version:
+        shard.store.set_gradient(shard.layout.memory(), frozenset(), [])
+        if shard.store.version != install.version:
             raise CommError(
                 f"Server {self.rank} cannot continue with parameter shard {shard.number}. Its replica is at version "
-                f"{shard.holding.version}, but the coordinating server expects version {install.version}."
+                f"{shard.store.version}, but the coordinating server expects version {install.version}."
             )
 
     def on_state(self, peer: int, state: m.State, payload: Sequence[memoryview]) -> None:
@@ -152,8 +152,8 @@ class Replication:
             self.coordinator.on_state(peer, state, payload)
             return
         server = self.server
-        shard = ServedShard(state.shard, ShardCopy(server.full_model, server.layouts[state.shard], server.pattern))
-        shard.holding.load_state(decode_state(peer, state, payload), state.version)
+        shard = ServedShard(state.shard, ShardStore(server.full_model, server.layouts[state.shard], server.pattern))
+        shard.store.load_state(decode_state(peer, state, payload), state.version)
         server.shards[state.shard] = shard
         self.expected.remove(state.shard)
         self.send_ready()

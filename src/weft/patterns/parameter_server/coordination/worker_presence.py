@@ -45,7 +45,7 @@ class WorkerPresence:
         self.awaited.add(worker)
         if worker not in self.idle:
             self.idle.append(worker)
-            self.patience.ends(worker, now)
+            self.patience.record_finish(worker, now)
         return is_new
 
     def leave(self, worker: int) -> None:
@@ -56,7 +56,7 @@ class WorkerPresence:
 
     def waits(self, now: float) -> list[float]:
         """Return the seconds until each idle worker may run ahead of the others, omitting workers that already may."""
-        return [left for worker in self.idle if (left := self.patience.left(worker, now))]
+        return [left for worker in self.idle if (left := self.patience.remaining_s(worker, now))]
 
     def count(self, now: float) -> None:
         """Start or reset the timer that measures how long an elastic run has had too few workers."""

@@ -25,18 +25,18 @@ class ChainReplication:
 
     def forward_update(self, shard: ServedShard) -> None:
         """Forward the shard's pending update to the next replica, or notify the coordinator at the end of the chain."""
-        holding, view = shard.holding, self.voter.view
+        store, view = shard.store, self.voter.view
         assert shard.pending is not None
         version, batch = shard.pending
         behind = view.successors(shard.number, self.rank)
         if not behind:
-            self.outbox.send(view.lead, m.UpdateReplicated(view.epoch, shard.number, version, holding.squared_norm))
+            self.outbox.send(view.lead, m.UpdateReplicated(view.epoch, shard.number, version, store.squared_norm))
             return
-        counts, sparse = pack_rows(holding.rows)
+        counts, sparse = pack_rows(store.rows)
         copy = m.ForwardUpdate(
-            view.epoch, shard.number, version, batch, holding.squared_norm, sorted(holding.absent), counts
+            view.epoch, shard.number, version, batch, store.squared_norm, sorted(store.absent), counts
         )
-        self.outbox.send(behind[0], copy, [holding.gradient_memory.data, *sparse])
+        self.outbox.send(behind[0], copy, [store.gradient_memory.data, *sparse])
 
     def receive_update(
         self,
@@ -63,10 +63,10 @@ class ChainReplication:
                 f"expect. The last update that this server applied is {version}.",
                 (peer,),
             )
-        holding = shard.holding
-        self.gradients.release(copy.shard, holding.gradient_memory)
-        holding.take(memory, frozenset(copy.absent), rows_in(row_memory, shard.flat.tables, copy.rows))
-        holding.squared_norm = copy.squared_norm
+        store = shard.store
+        self.gradients.release(copy.shard, store.gradient_memory)
+        store.set_gradient(memory, frozenset(copy.absent), rows_in(row_memory, shard.layout.tables, copy.rows))
+        store.squared_norm = copy.squared_norm
         shard.pending = PendingUpdate(copy.version, copy.batch)
         self.forward_update(shard)
         return shard.pending

@@ -25,12 +25,12 @@ class GradientBuffers:
 
     def place(self, message: m.Push | m.ForwardUpdate, head: Head) -> Sequence[memoryview]:
         """Return the buffers that will receive a message's dense gradients and its sparse rows."""
-        flat = self.layouts[message.shard]
+        layout = self.layouts[message.shard]
         placed = self.placed.setdefault(head.sender, deque())
         if self.compressors and isinstance(message, m.Push):
             memory = np.empty(self.compressors[message.shard].packed_bytes(message.batch), np.uint8)
-        elif isinstance(message, m.Push) and head.lent is not None and flat.holds(head.lent):
-            rows = np.empty(head.payload_bytes - flat.nbytes, np.uint8)
+        elif isinstance(message, m.Push) and head.lent is not None and layout.holds(head.lent):
+            rows = np.empty(head.payload_bytes - layout.nbytes, np.uint8)
             placed.append((np.frombuffer(head.lent, np.uint8), rows))
             return [head.lent, rows.data]  # read in place from the worker's shared memory
         else:

@@ -13,7 +13,7 @@ from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.state_transfer import dtype_named
 from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayout, rows_bytes
-from weft.patterns.training.evaluation import Totals
+from weft.patterns.training.evaluation import MetricTotals
 
 # These are tuples, because an inline union would be rebuilt on every isinstance() call.
 FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.PullRows, m.Push)
@@ -45,9 +45,9 @@ class MessageValidator:
         self.servers = range(ctx.world, ctx.world + len(layouts))
         self.total_steps = ctx.total_steps
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
-        held = sum(p.nbytes for p in ctx.facts.params) + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
+        held = ctx.facts.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
-        self.metrics_bytes = Totals(ctx.task, ctx.facts.sums).flat.nbytes
+        self.metrics_bytes = MetricTotals(ctx.task, ctx.facts.sums).flat.nbytes
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
         """Check the sender, fields and payload size of a message, without using the server's current state."""
@@ -80,11 +80,11 @@ class MessageValidator:
         if isinstance(message, m.PullRows):
             return message.count * INDEX_BYTES
         if isinstance(message, GRADIENTS):
-            flat = self.layouts[message.shard]
-            counts = message.rows if len(message.rows) == len(flat.tables) else [0] * len(flat.tables)
+            layout = self.layouts[message.shard]
+            counts = message.rows if len(message.rows) == len(layout.tables) else [0] * len(layout.tables)
             encoded = self.pushes[message.shard] if self.pushes and isinstance(message, m.Push) else None
-            nbytes = flat.nbytes if encoded is None else encoded.packed_bytes(message.batch)
-            return nbytes + rows_bytes(flat.tables, counts)
+            nbytes = layout.nbytes if encoded is None else encoded.packed_bytes(message.batch)
+            return nbytes + rows_bytes(layout.tables, counts)
         if isinstance(message, m.State):
             return sum(math.prod(shape) * dtype_named(name).itemsize for _, shape, name in message.tensors)
         if isinstance(message, m.Ask) and message.part is not None:
@@ -147,12 +147,12 @@ class MessageValidator:
         return ""
 
     def _problem_of_gradient(self, message: m.Push | m.ForwardUpdate, sender: int) -> str:
-        flat = self.layouts[message.shard]
-        sizes = [table.piece.size for table in flat.tables]
+        layout = self.layouts[message.shard]
+        sizes = [table.piece.size for table in layout.tables]
         if len(message.rows) != len(sizes) or any(not 0 <= k <= n for k, n in zip(message.rows, sizes, strict=True)):
             return f"process {sender} pushed the row counts {message.rows} for tables of sizes {sizes}"
-        if not set(message.absent) <= set(range(len(flat.pieces))):
-            return f"process {sender} marked pieces {message.absent} as absent, but there are {len(flat.pieces)}"
+        if not set(message.absent) <= set(range(len(layout.pieces))):
+            return f"process {sender} marked pieces {message.absent} as absent, but there are {len(layout.pieces)}"
         return ""
 
     def _problem_of_row_pull(self, request: m.PullRows, worker: int) -> str:

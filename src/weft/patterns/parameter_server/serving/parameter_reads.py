@@ -32,10 +32,10 @@ class ParameterReads:
         self, peer: int, request: m.Pull | m.PullRows, payload: Sequence[memoryview], shard: ServedShard
     ) -> None:
         """Send the requested values, or queue the request until its version is available."""
-        if request.version > shard.holding.version:
+        if request.version > shard.store.version:
             shard.waiting.append((peer, request, payload))
         elif isinstance(request, m.Pull):
-            values = m.Values(self.voter.view.epoch, shard.number, shard.holding.version)
+            values = m.Values(self.voter.view.epoch, shard.number, shard.store.version)
             self.send_values(peer, shard, values, request.cached_version, request.exact)
         else:
             self._send_rows(peer, request, payload, shard)
@@ -53,28 +53,28 @@ class ParameterReads:
 
         ``cached_version`` is the version that the worker already holds. If it is current, the payload is omitted.
         """
-        version = shard.holding.version
+        version = shard.store.version
         shard.read_versions[peer] = -1 if exact else version  # exact values are not used for gradients
         ahead = self.predicts and not exact
-        values = shard.holding.read_ahead() if ahead else shard.holding.read()  # kept for delay compensation
+        values = shard.store.read_ahead() if ahead else shard.store.read()  # kept for delay compensation
         if self.compressors:
             payload = [] if cached_version == version else [self._compressed(shard, values, ahead).data]
             self.outbox.send(peer, message, payload)
             return
         sending = self.outbox.send(peer, message, [] if cached_version == version else [values.data])
         if sending is not None:
-            shard.holding.buffers.sent(values, sending)
+            shard.store.buffers.sent(values, sending)
 
     def _compressed(self, shard: ServedShard, values: Bytes, ahead: bool) -> Bytes:
         """Return the compressed values of the current version, which are cached for all workers."""
-        version = shard.holding.version
+        version = shard.store.version
         if shard.compressed.get(ahead, (-1,))[0] != version:
             shard.compressed[ahead] = (version, self.compressors[shard.number].pack(values, 0, 0, feedback=False))
         return shard.compressed[ahead][1]
 
     def _send_rows(self, peer: int, request: m.PullRows, payload: Sequence[Any], shard: ServedShard) -> None:
         indices = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
-        table = shard.holding.tables[request.table]
+        table = shard.store.tables[request.table]
         if not are_valid_indices(indices, len(table)):
             self.outbox.refuse(
                 peer, f"worker {peer} requested a row outside the {len(table)} rows of table {request.table}"

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from weft.comm.send_buffers import Bytes
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import CopyState
-from weft.patterns.parameter_server.shard import Pushed, ShardCopy
+from weft.patterns.parameter_server.shard import PushedGradient, ShardStore
 from weft.patterns.parameter_server.work_queue import Share
 
 
@@ -21,9 +21,9 @@ class PendingUpdate(NamedTuple):
 class ServedShard:
     """A server's replica of a shard, together with the requests in progress."""
 
-    def __init__(self, number: int, holding: ShardCopy) -> None:
-        self.number, self.holding, self.flat = number, holding, holding.flat
-        self.held: dict[Share, Pushed] = {}
+    def __init__(self, number: int, store: ShardStore) -> None:
+        self.number, self.store, self.layout = number, store, store.layout
+        self.held: dict[Share, PushedGradient] = {}
         self.read_versions: dict[int, int] = {}  # the version that each worker is using
         self.waiting: list[tuple[int, m.Pull | m.PullRows, Any]] = []  # reads of a future version
         # (version, compressed values), keyed by whether they are predicted
@@ -32,11 +32,11 @@ class ServedShard:
 
     def state(self) -> CopyState:
         pending = self.pending or PendingUpdate(-1, -1)
-        return CopyState(self.number, self.holding.version, pending.version, self.holding.squared_norm, pending.batch)
+        return CopyState(self.number, self.store.version, pending.version, self.store.squared_norm, pending.batch)
 
     def forget(self) -> None:
         """Free the old parameter versions that are no longer needed by any worker or pending gradient."""
-        self.holding.forget([*self.read_versions.values(), *(p.version for p in self.held.values())])
+        self.store.forget([*self.read_versions.values(), *(p.version for p in self.held.values())])
 
     def forget_worker(self, worker: int) -> None:
         """Discard the pending read requests of a disconnected worker, and forget which version it was using."""

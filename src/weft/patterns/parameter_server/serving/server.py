@@ -21,7 +21,7 @@ from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.parameter_reads import ParameterReads
 from weft.patterns.parameter_server.serving.served_shard import PendingUpdate, ServedShard
 from weft.patterns.parameter_server.serving.state_transfer import encode_state
-from weft.patterns.parameter_server.shard import FullModel, Pushed, ShardCopy, check_finite
+from weft.patterns.parameter_server.shard import FullModel, PushedGradient, ShardStore, check_finite
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
 from weft.patterns.parameter_server.work_queue import Share
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
@@ -31,7 +31,7 @@ from weft.resilience.scoreboard import Scores
 Handlers = dict[type, Callable[..., None]]
 
 
-class Server:
+class ShardServer:
     """The parameter shards that one server process holds, and the handlers for messages that read or update them."""
 
     def __init__(self, ctx: Context, layouts: Sequence[ShardLayout]) -> None:
@@ -44,7 +44,7 @@ class Server:
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
         self.full_model = FullModel(ctx)
         own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
-        self.shards = {n: ServedShard(n, ShardCopy(self.full_model, self.layouts[n], self.pattern)) for n in own}
+        self.shards = {n: ServedShard(n, ShardStore(self.full_model, self.layouts[n], self.pattern)) for n in own}
         self.full_model.loaded = None
         self.version = self.full_model.version
         self.open_from = self.version  # all earlier batches are closed
@@ -102,8 +102,8 @@ class Server:
         """
         shard, share = self.shards[push.shard], Share(push.batch, push.share)
         memory = self.gradients.unpacked(push, memory)
-        rows = rows_in(row_memory, shard.flat.tables, push.rows)
-        for some, table in zip(rows, shard.holding.tables, strict=True):
+        rows = rows_in(row_memory, shard.layout.tables, push.rows)
+        for some, table in zip(rows, shard.store.tables, strict=True):
             if not are_valid_indices(some.indices, len(table)):
                 self.gradients.release(push.shard, memory)
                 self.outbox.refuse(peer, f"worker {peer} pushed a row outside the {len(table)} rows of a table")
@@ -111,8 +111,8 @@ class Server:
         if share in shard.held or self.is_closed(push.batch):  # a duplicate, or too late for its batch
             self.gradients.release(push.shard, memory)
         else:
-            pushed = Pushed(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
-            check_finite(shard.flat, pushed, push.batch)
+            pushed = PushedGradient(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
+            check_finite(shard.layout, pushed, push.batch)
             shard.held[share] = pushed
         return True
 
@@ -127,25 +127,25 @@ class Server:
         begun = time.perf_counter()
         self.pending = PendingUpdate(close.version, close.batch)
         for number in self.voter.view.served_by(self.rank):
-            self.join(self.shards[number], close)
+            self.aggregate(self.shards[number], close)
         self.report.compute_s += time.perf_counter() - begun
         if not close.wait:
             self.apply()
 
-    def join(self, shard: ServedShard, close: m.Close) -> None:
+    def aggregate(self, shard: ServedShard, close: m.Close) -> None:
         if missing := [share for share in close.shares if Share(close.batch, share) not in shard.held]:
             raise CommError(
                 f"Server {self.rank} cannot aggregate global batch {close.batch}, because it never received the "
                 f"gradient of local batch {missing[0]} for parameter shard {shard.number}."
             )
         pushed = [shard.held.pop(Share(close.batch, share)) for share in close.shares]
-        shard.holding.join(pushed, close.factor)
+        shard.store.aggregate(pushed, close.factor)
         others = [share for share in shard.held if share.batch == close.batch]  # too late to be included
         for each in [*pushed, *(shard.held.pop(share) for share in others)]:
             self.gradients.release(shard.number, each.memory)
         shard.pending = PendingUpdate(close.version, close.batch)
         if close.wait:
-            shard.holding.compute_norm()
+            shard.store.compute_norm()
             self.chains.forward_update(shard)
 
     def on_forwarded(self, peer: int, copy: m.ForwardUpdate, memory: Bytes, row_memory: Bytes) -> None:
@@ -172,17 +172,17 @@ class Server:
         begun, self.norm = time.perf_counter(), norm
         for shard in self.shards.values():
             self.step(shard, scale)
-        self.count(self.pending)
+        self.mark_applied(self.pending)
         self.report.compute_s += time.perf_counter() - begun
         for shard in self.shards.values():
             self.reads.answer_waiting(shard)
 
     def step(self, shard: ServedShard, scale: float) -> None:
-        shard.holding.step(scale)
+        shard.store.step(scale)
         shard.pending = None
         shard.forget()
 
-    def count(self, step: PendingUpdate) -> None:
+    def mark_applied(self, step: PendingUpdate) -> None:
         """Record that ``step`` has been applied."""
         self.version, self.pending = step.version, None
         self.closed.add(step.batch)
@@ -209,14 +209,14 @@ class Server:
     def apply_scores(self, scores: Scores) -> None:
         self.ctx.scoreboard.scores = scores
         for shard in self.shards.values():
-            if shard.holding.version == scores.step:
-                step_on_scores(shard.holding.schedule, scores)
+            if shard.store.version == scores.step:
+                step_on_scores(shard.store.schedule, scores)
 
     def on_collect(self, peer: int, collect: m.Collect, _: Any) -> None:
         self.send_state(peer, self.shards[collect.shard])
 
     def send_state(self, peer: int, shard: ServedShard) -> None:
-        message, payload = encode_state(self.epoch, shard.number, shard.holding.version, shard.holding.state())
+        message, payload = encode_state(self.epoch, shard.number, shard.store.version, shard.store.state())
         self.outbox.send(peer, message, payload)
 
     def on_leave(self, peer: int, leave: m.Leave, _: Any) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar
 
 from weft.errors import ConfigError
+from weft.utils.fields import option_field
 
 
 @dataclass(frozen=True)
@@ -31,9 +32,9 @@ class Outer:
 
     presets: ClassVar[Mapping[str, Outer]]
 
-    lr: float = field(default=1.0, metadata={"doc": "outer learning rate; 1 is plain averaging"})
-    momentum: float = field(default=0.0, metadata={"doc": "momentum of the mean deltas"})
-    nesterov: bool = field(default=False, metadata={"doc": "use Nesterov momentum"})
+    lr: float = option_field(1.0, "outer learning rate; 1 is plain averaging")
+    momentum: float = option_field(0.0, "momentum of the mean deltas")
+    nesterov: bool = option_field(False, "use Nesterov momentum")
 
     def __post_init__(self) -> None:
         if not 0 < self.lr < math.inf:

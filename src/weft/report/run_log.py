@@ -13,7 +13,7 @@ from weft.errors import remedy_for
 from weft.events import Event, EventLog, LossAggregator, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
-from weft.report.totals import Totals
+from weft.report.totals import RunTotals
 
 MAX_UNWRITTEN = 100_000
 
@@ -24,7 +24,7 @@ class RunLog:
     It also adds each event to ``totals``, and forwards everything to ``observer``.
     """
 
-    def __init__(self, folder: RunFolder, observer: Observer, totals: Totals) -> None:
+    def __init__(self, folder: RunFolder, observer: Observer, totals: RunTotals) -> None:
         self.folder, self.observer, self.totals = folder, observer, totals
         self._events = EventLog(folder.events)
         self._outputs: dict[int, FileIO] = {}

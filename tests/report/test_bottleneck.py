@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from weft.cli import app
 from weft.clusters import pick_cluster
-from weft.driver.supervision.bottleneck import RunSetup, diagnose
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
+from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.run_state import MemberTotals
-from weft.report.totals import Totals
+from weft.report.totals import RunTotals
 from weft.settings.options import describe
 
 STEPS = 100
@@ -200,7 +200,7 @@ def test_the_limit_is_named_with_a_remedy_that_exists(name: str, cli_options: se
 
 def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
     """The waiting that new shares have taken away is no bottleneck any more, however long it lasted."""
-    totals = Totals(2 * STEPS + 1)
+    totals = RunTotals(2 * STEPS + 1)
 
     def kind_after(first: int, workers: list[MemberTotals]) -> str:
         for member, spent in enumerate(workers):
