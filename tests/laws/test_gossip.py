@@ -296,7 +296,9 @@ def test_graph_table_in_the_docs_is_correct() -> None:
             for g in graphs
         ]
         assert rounds.strip() == ", ".join(reported), name
-        assert max(int(word) for word in sent.replace("at most", "").split(",")) == max(g.sent[1] for g in graphs), name
+        assert max(int(word) for word in sent.replace("at most", "").split(",")) == max(
+            g.out_degree[1] for g in graphs
+        ), name
     assert len(rows) == 8
 
 
