@@ -186,7 +186,7 @@ class Channel:
                         unsent.popleft()
 
     def _receive(self, message: dict[str, Any]) -> None:
-        if "call" in message:
+        if "call" in message and "event" not in message:  # a ProcessSnapshot has a "call" too
             op, args = message["op"], message["args"]
 
             def respond() -> None:
