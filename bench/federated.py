@@ -49,10 +49,10 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import weft
-from weft.config import RunFolder
 from weft.data.partition import parse
 from weft.events import read_events
 from weft.machine.linux import die_with_parent
+from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import DigitsMLP, read_digits, split
 from weft.tasks.synthetic import Synthetic
 

@@ -54,10 +54,10 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import weft
-from weft.config import RunFolder
 from weft.data.seeding import key_int
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
+from weft.storage.run_folder import RunFolder
 from weft.tasks.wordvec import WordVec
 from weft.testing import slow
 

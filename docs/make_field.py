@@ -14,8 +14,8 @@ import torch
 from PIL import Image, ImageDraw
 
 import weft
-from weft.config import RunFolder
 from weft.events import read_events
+from weft.storage.run_folder import RunFolder
 from weft.tasks.field import HEIGHT, PATCHES, WIDTH, read_photograph
 
 SENSORS, STEPS = (1, 6, 8, 14), (25, 100, 750)

@@ -48,7 +48,7 @@ ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 #: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
 ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
-ELSEWHERE += ("weft doctor",)  # tests/doctor/ runs it
+ELSEWHERE += ("weft doctor",)  # tests/tools/doctor/ runs it
 CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
 #: Arguments that threads cannot run, or whose point is the link between processes.
 NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}

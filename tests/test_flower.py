@@ -22,7 +22,7 @@ from flwr.app import Context, RecordDict
 from flwr.supercore.task_identity import TaskIdentity
 
 from weft.flower import client_app, server_app
-from weft.task_loading import load_class
+from weft.job.task_loading import load_class
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "flower"
 SITES = ["north", "south"]

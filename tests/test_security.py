@@ -24,13 +24,13 @@ from tests.support.command_line import weft_command
 import weft
 from weft.cli.console import PipedConsole
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.comparison import folder as comparison_folder
 from weft.data import Shards
 from weft.errors import CheckpointError, ConfigError, DataError, RunFolderError, WeftError
 from weft.report.redaction import Redaction
 from weft.report.terminal import output_line
 from weft.resilience import checkpoint
-from weft.tuning.storage import Storage
+from weft.tools.comparison import folder as comparison_folder
+from weft.tools.tuning.storage import Storage
 
 TASK = """
 from pathlib import Path

@@ -10,12 +10,10 @@ from weft.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from weft.aggregate.combine import Combine as Combine
-    from weft.chaos_testing.api import chaos as chaos
     from weft.clusters.inprocess import InProcess as InProcess
     from weft.clusters.local import Local as Local
     from weft.clusters.local import warm as warm
     from weft.clusters.torchrun import Torchrun as Torchrun
-    from weft.comparison.api import compare as compare
     from weft.driver import RunResult as RunResult
     from weft.driver import join as join
     from weft.driver import resume as resume
@@ -46,7 +44,9 @@ if TYPE_CHECKING:
     from weft.scripts.api import patch_ddp as patch_ddp
     from weft.task import Defaults as Defaults
     from weft.task import Task as Task
-    from weft.tuning.api import tune as tune
+    from weft.tools.chaos.api import chaos as chaos
+    from weft.tools.comparison.api import compare as compare
+    from weft.tools.tuning.api import tune as tune
 
 
 # Public names are imported lazily, so that `import weft` and `weft --help` are fast and do not import torch.
@@ -80,14 +80,14 @@ _HOMES = {
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
     "attach": "weft.scripts.api",
-    "chaos": "weft.chaos_testing.api",
-    "compare": "weft.comparison.api",
+    "chaos": "weft.tools.chaos.api",
+    "compare": "weft.tools.comparison.api",
     "export": "weft.finished_run.model_export",
     "join": "weft.driver",
     "patch_ddp": "weft.scripts.api",
     "resume": "weft.driver",
     "run": "weft.driver",
-    "tune": "weft.tuning.api",
+    "tune": "weft.tools.tuning.api",
     "warm": "weft.clusters.local",
 }
 

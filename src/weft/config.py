@@ -1,23 +1,13 @@
-"""The settings of a run, which are stored in config.json, and the run folder that holds its files."""
+"""The settings of a run, which are stored in config.json."""
 
 from __future__ import annotations
 
-import contextlib
-import difflib
-import fcntl
-import os
-import shutil
-from collections.abc import Iterator
-from pathlib import Path
+import importlib
 from typing import Any
 
 import msgspec
 
 from weft.cost import LinkSpeed
-from weft.errors import RunFolderError, remedy_for
-from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
-from weft.utils.run_origin import Origin
-from weft.utils.shell_commands import weft_command
 
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -89,7 +79,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     collective: str = "auto"  # the all-reduce algorithm of message transports
     threads: int = 1
     deadline_s: float = 60.0
-    save_every: int | None = None  # None: automatic (see driver/planning/saving.py); 0: only at the end
+    save_every: int | None = None  # None: automatic (see job/saving.py); 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
     checkpoint_copy: str = ""  # the absolute path of a folder for a second copy of the checkpoints
@@ -159,31 +149,7 @@ CHAOS_SETTINGS = (
     *("link", "collective", "save_every", "eval_every", "keep_best", "stop_early", "min_workers"),
 )
 
-CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
-CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
-TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
-ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence
-EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
-LOCK = ".lock"
-RUN_FOLDER_ENTRIES = (
-    LOCK,
-    CONFIG,
-    DATA,
-    RESULT,
-    EVENTS,
-    PLAN,
-    CHECKPOINTS,
-    LOGS,
-    SPANS,
-    TENSORBOARD,
-    TRACE,
-    REPORT,
-    HANG,
-    EQUIVALENCE,
-    ORIGIN,
-    LEDGER,
-)
 
 
 def part_of(rank: int) -> str:
@@ -191,198 +157,10 @@ def part_of(rank: int) -> str:
     return f"worker-{rank}"
 
 
-def temporary_path(path: Path) -> Path:
-    """Return the temporary path at which ``path`` is written before it is renamed."""
-    return path.with_name(f".{path.name}.part")
-
-
-def write_atomically(path: Path, data: bytes, durable: bool = False) -> None:
-    """Write a file atomically. With ``durable``, the new content survives a power failure once this returns."""
-    partial = temporary_path(path)
-    try:
-        with partial.open("wb") as file:
-            file.write(data)
-            if durable:
-                file.flush()
-                os.fsync(file.fileno())
-        partial.replace(path)
-        if durable:
-            fsync_directory(path.parent)
-    finally:
-        partial.unlink(missing_ok=True)
-
-
-def fsync_directory(path: Path) -> None:
-    """Make new and renamed entries of the directory ``path`` survive a power failure."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 COMMON_PART = part_of(0)  # holds the state that is identical on all workers
 
 
-def _closest_run(path: Path) -> Path | None:
-    """Guess which run folder the user meant by ``path``, or return None.
-
-    The candidates are, in order: a run that contains ``path``, the newest run inside ``path``, and a sibling with a
-    similar name.
-    """
-    for above in path.parents:
-        if (above / CONFIG).is_file():
-            return above
-    if within := [file for file in path.glob(f"*/{CONFIG}") if file.is_file()]:
-        return max(within, key=lambda file: file.stat().st_mtime).parent
-    beside = {file.parent.name: file.parent for file in path.parent.glob(f"*/{CONFIG}")}
-    return next((beside[name] for name in difflib.get_close_matches(path.name, beside, n=1)), None)
-
-
-class RunFolder:
-    """The folder of one run.
-
-    It contains config.json, plan.json, events.jsonl, result.json, checkpoints/ and logs/. origin.json records who
-    started the run and where. A run on shards also has data.json with the shard indexes, and a run that hung has
-    hang.txt.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.checkpoints = path / CHECKPOINTS
-        self.events = path / EVENTS
-        self.logs = path / LOGS
-        self.preexisting: frozenset[str] = frozenset()  # entries that existed before the run
-        self.began = False  # True once any process of the run has reported
-
-    @classmethod
-    def open(cls, path: str | Path) -> RunFolder:
-        folder = cls(Path(path))
-        if not (folder.path / CONFIG).is_file():
-            exists = f"has no {CONFIG}" if folder.path.is_dir() else "is a file"
-            what = exists if folder.path.exists() else "does not exist"
-            near = _closest_run(folder.path)
-            remedy = f"Did you mean {str(near)!r}?" if near else "Runs are stored in runs/ by default."
-            raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {remedy}")
-        return folder
-
-    @staticmethod
-    def holds_run(path: Path) -> bool:
-        return (path / CONFIG).is_file()
-
-    @staticmethod
-    def occupied_error(path: Path, whose: str = "") -> RunFolderError:
-        whose = f", {whose}" if whose else ""
-        return RunFolderError(
-            f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or continue that run with "
-            f"`{weft_command('resume', path)}`."
-        )
-
-    @classmethod
-    def create(cls, path: Path) -> RunFolder:
-        """Create the folder and its parents. Raise RunFolderError if it already contains a run or is not writable."""
-        folder = cls(path)
-        if (path / CONFIG).exists():
-            raise cls.occupied_error(path)
-        if path.is_file():
-            raise RunFolderError(f"{str(path)!r} is a file, but a run needs a folder. Choose another --run-dir.")
-        try:
-            folder.preexisting = frozenset(os.listdir(path)) if path.exists() else frozenset()
-            for each in (folder.path, folder.checkpoints, folder.logs):
-                each.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise RunFolderError(
-                f"Cannot create the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
-            ) from error
-        return folder
-
-    def remove_if_unused(self) -> None:
-        """Remove the files that Weft created here if the run never started. The caller must hold the folder's lock."""
-        if self.began:
-            return
-        for name in set(RUN_FOLDER_ENTRIES) - self.preexisting:
-            for each in (self.path / name, temporary_path(self.path / name)):
-                with contextlib.suppress(OSError):
-                    shutil.rmtree(each) if each.is_dir() else each.unlink()
-        with contextlib.suppress(OSError):
-            self.path.rmdir()
-
-    def write(self, name: str, value: Any) -> None:
-        try:
-            text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
-            if is_too_deep(text):
-                raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
-            write_atomically(self.path / name, text + b"\n")
-        except OSError as error:
-            raise RunFolderError(
-                f"Cannot write {name} in {str(self.path)!r}: {error.strerror}. Free disk space or choose another "
-                "--run-dir."
-            ) from error
-
-    def write_config(self, config: Config) -> None:
-        self.write(CONFIG, config.without_pickle())
-
-    def config(self) -> Config:
-        try:
-            return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
-        except msgspec.MsgspecError as error:
-            raise RunFolderError(
-                f"{str(self.path / CONFIG)!r} is damaged or was written by another version of Weft: {error}"
-            ) from error
-
-    def origin(self) -> Origin:
-        """Return the run's recorded origin, or an empty one if the folder has no origin.json."""
-        try:
-            return decode_json((self.path / ORIGIN).read_bytes(), Origin)
-        except FileNotFoundError:
-            return Origin()
-        except (OSError, msgspec.MsgspecError) as error:
-            raise RunFolderError(
-                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to continue without that information."
-            ) from error
-
-    def result(self) -> dict[str, Any] | None:
-        path = self.path / RESULT
-        if not path.is_file():
-            return None
-        try:
-            return dict(decode_json(path.read_bytes()))
-        except (msgspec.MsgspecError, TypeError, ValueError) as error:
-            raise RunFolderError(
-                f"{str(path)!r} is damaged: {error}. Remove this file, then resume the run."
-            ) from error
-
-    def writer(self) -> int | None:
-        """Return the PID of the process that holds this folder's lock, or None if the folder is not locked."""
-        try:
-            with (self.path / LOCK).open() as file:
-                try:
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    return int(file.read().strip() or 0)
-        except OSError:  # the lock file is missing or unreadable
-            pass
-        return None
-
-    @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
-        """Lock the folder until the context or the process exits. Raise RunFolderError if that is not possible."""
-        try:
-            file = (self.path / LOCK).open("a+")
-        except OSError as error:
-            remedy = remedy_for(error) or "Choose another run folder"
-            raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {remedy}.") from error
-        with file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                file.seek(0)
-                raise RunFolderError(
-                    f"The run in {str(self.path)!r} is still active (process {file.read().strip()}). Wait for it to "
-                    "finish, or stop it first."
-                ) from None
-            file.seek(0)
-            file.truncate()
-            file.write(str(os.getpid()))
-            file.flush()
-            yield
+def __getattr__(name: str) -> Any:
+    if name == "RunFolder":  # a released import path
+        return importlib.import_module("weft.storage.run_folder").RunFolder
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

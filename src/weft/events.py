@@ -20,7 +20,7 @@ from typing import Any, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
 
-from weft.serialization.bounded_json import read_json_lines
+from weft.storage.bounded_json import read_json_lines
 
 VERSION = 1
 

@@ -18,6 +18,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from weft.errors import ConfigError, Incompatible, WeftError
+from weft.job.task_loading import check_task
 from weft.patterns.federated.deployed import check_deployable, quorum_of
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
@@ -30,7 +31,6 @@ from weft.sites.server import MAX_FAILED_ROUNDS, START_S
 from weft.sites.site import TASK_FAILED, Site
 from weft.sites.site_file import SiteFile
 from weft.task import Task
-from weft.task_loading import check_task
 from weft.utils.safe_text import sanitize
 
 __all__ = ["client_app", "server_app"]

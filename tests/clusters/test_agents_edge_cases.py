@@ -11,8 +11,9 @@ from tests.support.ssh_runs import TASK, Run, assert_clean, assert_equals_one_ho
 from weft.clusters.agents.kept_copy import KeptCopy
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.agents.versions import imported_files
-from weft.config import ORIGIN, Config, RunFolder, TaskRef
-from weft.driver import validation
+from weft.config import Config, TaskRef
+from weft.job import validation
+from weft.storage.run_folder import ORIGIN, RunFolder
 from weft.utils.run_origin import Origin
 
 ON_SHARDS = """

@@ -16,11 +16,11 @@ from tests.support.recorded_runs import event, make_folder
 from tests.support.tiers import rest_full
 
 import weft
-from weft.comparison.entries import parse_entries
 from weft.events import Event, read_events
 from weft.report.audience import ApiObserver
 from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
+from weft.tools.comparison.entries import parse_entries
 
 JOB: dict[str, Any] = {"cluster": "inprocess", "steps": 6, "save_every": 2}
 HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"

@@ -25,7 +25,6 @@ from torch.utils.data import TensorDataset
 import weft
 from weft.cli import main
 from weft.clusters.inprocess import InProcessSession
-from weft.config import RunFolder
 from weft.data import Shards
 from weft.errors import (
     AddressInUse,
@@ -40,6 +39,7 @@ from weft.errors import (
     WeftError,
 )
 from weft.patterns.aspects import Capabilities
+from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
 
 
@@ -297,7 +297,7 @@ def test_a_task_file_that_raises_on_import_shows_its_own_traceback(tmp_path: Pat
     assert "raised ZeroDivisionError on import" in done.stderr
     assert 'mine.py", line 4, in helper' in done.stderr
     assert "importlib" not in done.stderr
-    assert "weft/task_loading.py" not in done.stderr
+    assert "weft/job/task_loading.py" not in done.stderr
 
 
 def test_unknown_option_of_the_command_line() -> None:

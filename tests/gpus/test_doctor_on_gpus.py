@@ -11,8 +11,8 @@ from tests.support.doctor_faults import inject
 from tests.support.ssh_hosts import SshHost, ssh_hosts
 from tests.support.ssh_runs import assert_clean, output_of
 
-from weft.doctor.checks import WORK_ALONE
 from weft.patterns.registry import PATTERNS, build
+from weft.tools.doctor.checks import WORK_ALONE
 
 pytestmark = pytest.mark.multiprocess
 ON_GPUS = [name for name in PATTERNS if build(name, {}).capabilities.supports_gpus]

@@ -25,11 +25,11 @@ from torch import nn
 
 import weft
 from weft import Mesh, Pipeline, Sharded, Tensor
-from weft.config import RunFolder
 from weft.errors import MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.base import SplitPattern
+from weft.storage.run_folder import RunFolder
 from weft.testing import freeze
 
 pytestmark = pytest.mark.multiprocess

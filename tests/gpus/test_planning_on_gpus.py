@@ -15,7 +15,6 @@ from tests.support.reference import Regression
 from torch import nn
 
 import weft
-from weft.comparison import page, table
 from weft.driver.planning.memory import shortage_of
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
@@ -24,6 +23,7 @@ from weft.patterns import registry
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.precision import SETTINGS, full_precision
 from weft.report.exporters import SilentObserver
+from weft.tools.comparison import page, table
 
 # -- memory
 

@@ -20,9 +20,9 @@ from torch import nn
 import weft
 from weft import AllReduce, Combine, Devices, Federated, Gossip, LocalSGD, Outer, ParameterServer, Personal, Server
 from weft.codecs.spec import CODECS
-from weft.config import RunFolder
 from weft.finished_run.difference import final_parameters
 from weft.patterns.gossip.graph import make_graph
+from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import DigitsMLP
 
 pytestmark = pytest.mark.multiprocess

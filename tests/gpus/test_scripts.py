@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.scripts.test_laws import Net, Plain, examples, make_loader
+from tests.scripts.attached.test_laws import Net, Plain, examples, make_loader
 from tests.support.ddp_scripts import source
 from tests.support.new_process import in_new_process
 from tests.support.reference import distance

@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 import weft
 from weft import Combine, Devices, Federated, Personal, Server
 from weft.codecs.spec import parse as parse_codec
-from weft.config import Config, RunFolder
+from weft.config import Config
 from weft.data.partition import parse
 from weft.data.seeding import key_int, shuffled
 from weft.errors import ConfigError, Incompatible, MemberFailed, TaskError
@@ -33,6 +33,7 @@ from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.rounds import draw_clients, draw_round
 from weft.patterns.training.client_data import validation_indices
+from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import raise_error
 

@@ -24,9 +24,9 @@ from weft.comm.regroup import GroupLink
 from weft.comm.tls import make_key
 from weft.config import Config, TaskRef
 from weft.driver import join_client
-from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_server import Admission
 from weft.errors import CommError, ConfigError, DamagedCheckpoint, DataError, Incompatible
+from weft.job.spec import Job
 
 WAIT_S = 120.0
 

@@ -26,13 +26,13 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, TaskRef
 from weft.driver.join_client import JoinAttempt
-from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_listener import Hello, Refusal
 from weft.driver.supervision.join_server import Admission, JoinServer, Offer
-from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
+from weft.job.spec import Job
+from weft.job.validation import join_address
 from weft.testing import kill
 
 STEPS = 60

@@ -31,7 +31,7 @@ import weft.testing as weft_testing
 from weft import AllReduce, ParameterServer
 from weft.codecs.spec import parse as parse_codec
 from weft.comm.tcp import SO_MAX_PACING_RATE
-from weft.config import Config, RunFolder, TaskRef
+from weft.config import Config, TaskRef
 from weft.errors import CommError, ConfigError, Incompatible, MemberFailed
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
@@ -42,6 +42,7 @@ from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, com
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.report.html import write_report
+from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import delay, freeze, kill, slow
 

@@ -21,9 +21,9 @@ from tests.support.parameter_server import EQUAL
 from tests.support.reference import Regression, distance, train_reference
 
 import weft
-from weft.config import RunFolder
 from weft.events import Event, read_events
 from weft.finished_run.difference import final_parameters
+from weft.storage.run_folder import RunFolder
 from weft.testing import Host, hosts
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.full, pytest.mark.timeout(600)]

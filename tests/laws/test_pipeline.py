@@ -15,7 +15,6 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import weft
-from weft.config import RunFolder
 from weft.errors import ConfigError, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -23,6 +22,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.backward import input_gradient
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
+from weft.storage.run_folder import RunFolder
 from weft.testing import kill, throttle
 
 EQUAL = 1e-9

@@ -16,7 +16,6 @@ from torch import nn
 
 import weft
 from weft import Federated, Privacy, Secure
-from weft.config import LEDGER
 from weft.errors import ConfigError, MemberFailed, RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -24,6 +23,7 @@ from weft.patterns import registry
 from weft.report.progress import SEVERAL_PRIVATE_RUNS, ProgressObserver
 from weft.resilience import checkpoint
 from weft.settings.options import parse_assignments
+from weft.storage.run_folder import LEDGER
 from weft.tasks.hospitals import Hospitals, read_records
 from weft.testing import kill, raise_error
 

@@ -22,10 +22,10 @@ from torch import nn
 
 import weft
 from weft import AllReduce, ParameterServer
-from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
+from weft.storage.run_folder import RunFolder
 from weft.testing import drop, freeze, kill
 
 

@@ -36,7 +36,6 @@ from weft import (
     Server,
     Sharded,
 )
-from weft.config import RunFolder
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver.planning.memory import memory_shortage
@@ -49,6 +48,7 @@ from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.report.html import write_report
+from weft.storage.run_folder import RunFolder
 from weft.testing import kill, raise_error
 
 EQUAL = 1e-9

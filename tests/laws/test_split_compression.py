@@ -18,12 +18,12 @@ from torch import nn
 
 import weft
 from weft import AllReduce
-from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible, MemberFailed, WeftError
 from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.sharded import Sharded
+from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
 STEPS = 5

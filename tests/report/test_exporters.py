@@ -15,11 +15,12 @@ import pytest
 from tests.support.recorded_runs import event, make_plan, tick
 
 import weft
-from weft.config import Config, RunFolder, TaskRef
+from weft.config import Config, TaskRef
 from weft.errors import AddressInUse, ConfigError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observers, SilentObserver
+from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
 
 

@@ -23,7 +23,7 @@ from typer.testing import CliRunner
 
 import weft
 from weft.cli import app
-from weft.config import PLAN, Config, TaskRef
+from weft.config import Config, TaskRef
 from weft.driver.resume_request import tracking
 from weft.events import Event
 from weft.report.exporters import SilentObserver, exported
@@ -31,6 +31,7 @@ from weft.report.history import History
 from weft.report.redaction import Redaction
 from weft.report.trackers import trackers_of, upload, upload_process
 from weft.report.trackers.scalars import ScalarRow
+from weft.storage.run_folder import PLAN
 from weft.testing import raise_error
 
 ALL = "wandb,mlflow,tensorboard"

@@ -23,17 +23,18 @@ from torch import Tensor, nn
 import weft
 from weft import AllReduce, LocalSGD, Sharded
 from weft.cli import app
-from weft.config import CHECKED_STEPS, RunFolder
+from weft.config import CHECKED_STEPS
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver import equivalence_check
-from weft.driver.planning.equivalence_plan import EquivalenceRequest
 from weft.driver.request import make_config
 from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, RunFolderError, TaskError
 from weft.events import read_events
+from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
+from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
 EQUAL = 1e-14  # float64: some ulps, far below the tolerance

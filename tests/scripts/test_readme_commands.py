@@ -12,7 +12,7 @@ from tests.support.reference import distance
 from tests.support.toy_script import METRIC, write_script
 
 import weft
-from weft.comparison.folder import read
+from weft.tools.comparison.folder import read
 
 pytestmark = [pytest.mark.ci, pytest.mark.multiprocess]
 

@@ -16,13 +16,13 @@ from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 
 from weft import Federated, Privacy
-from weft.config import LEDGER
 from weft.errors import ConfigError, RunFolderError
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import MaskedInput, Unmasking
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.sites import messages
 from weft.sites.messages import Answer, Metrics, Update
+from weft.storage.run_folder import LEDGER
 
 ROUNDS = 3
 

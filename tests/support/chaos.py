@@ -24,9 +24,9 @@ from weft.comm.endpoint import Arrival, Event, Joined, Lost, Sending, Silent
 from weft.comm.framing import FrameKind, Head
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
-from weft.driver.planning.saving import Saving
-from weft.driver.supervision.job import Job
 from weft.errors import CommError, DeadlineExceeded, PeerLost
+from weft.job.saving import Saving
+from weft.job.spec import Job
 from weft.patterns import registry
 from weft.patterns.context import Context, ElasticContext
 from weft.patterns.parameter_server import messages as m

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from weft.comparison.results import Row
 from weft.report.measurement import Evaluation, Trial
+from weft.tools.comparison.results import Row
 
 
 def evaluation(seconds: float, **metrics: float) -> Evaluation:

@@ -10,8 +10,8 @@ from unittest import mock
 
 import torch
 
-from weft.doctor import checks, probes
-from weft.doctor.task import SelfTest
+from weft.tools.doctor import checks, probes
+from weft.tools.doctor.task import SelfTest
 
 
 def inject(monkeypatch, patterns=(), tasks=None, folder="", **replaced):

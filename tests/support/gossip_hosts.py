@@ -22,8 +22,8 @@ from tests.support.gossip_kills import WAIT_S, digests_by_step, is_alive, wait_u
 
 import weft
 from weft.comm.tls import make_key
-from weft.config import RESULT, RunFolder
 from weft.events import Event, read_events
+from weft.storage.run_folder import RESULT, RunFolder
 from weft.testing.hosts import Host, hosts
 
 STEPS, DEADLINE_S, CUT_S = 400, 3.0, 10.0

@@ -24,7 +24,6 @@ from tests.support.reference import Regression
 from torch import Tensor, nn
 
 import weft
-from weft.config import CHECKPOINTS
 from weft.driver.supervision import restarts
 from weft.errors import Interrupted
 from weft.events import Event
@@ -32,6 +31,7 @@ from weft.report.exporters import SilentObserver
 from weft.report.lines import LineBuffer
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import RestartBudget
+from weft.storage.run_folder import CHECKPOINTS
 
 PEERS, BATCH = 5, 24
 DEADLINE_S, WAIT_S = 10.0, 90.0

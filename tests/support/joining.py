@@ -11,10 +11,10 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 import weft
-from weft.config import RunFolder
 from weft.driver.join_client import Stay
 from weft.events import Event, read_events
 from weft.report.exporters import SilentObserver
+from weft.storage.run_folder import RunFolder
 
 
 class Watcher(SilentObserver):

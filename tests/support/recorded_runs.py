@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from weft.config import PLAN, RESULT, Config, RunFolder, TaskRef
+from weft.config import Config, TaskRef
 from weft.events import Event, EventLog
 from weft.plan import LinkPlan, MemberPlan, Plan
+from weft.storage.run_folder import PLAN, RESULT, RunFolder
 
 START = 1_700_000_000.0
 

@@ -18,18 +18,17 @@ import torch
 import torch._dynamo  # each optimizer imports it
 
 import weft.scripts.api
-import weft.scripts.sharded  # noqa: F401
+import weft.scripts.attached.sharded  # noqa: F401
 from weft.clusters.base import LinkSpec, MemberSpec
-from weft.config import RunFolder
 from weft.errors import PeerLost
 from weft.events import read_events
 from weft.patterns.registry import build
-from weft.scripts.console import Warnings
 from weft.scripts.ddp.interception import intercept
 from weft.scripts.process import this_process
 from weft.scripts.request import PATTERN, request_from_environment
-from weft.scripts.script_log import ScriptLog
+from weft.scripts.script_log import ScriptLog, Warnings
 from weft.scripts.spec import ScriptSpec, TrialSettings
+from weft.storage.run_folder import RunFolder
 
 
 def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce") -> list[Any]:

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from weft.errors import ConfigError
+from weft.job.task_loading import check_task, load_class
 from weft.settings.options import construct, describe
-from weft.task_loading import check_task, load_class
 from weft.tasks import TASKS
 
 

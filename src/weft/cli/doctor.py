@@ -29,8 +29,8 @@ def doctor(
     """
     import msgspec
 
-    from weft.doctor.checks import diagnose
-    from weft.doctor.findings import render
+    from weft.tools.doctor.checks import diagnose
+    from weft.tools.doctor.findings import render
 
     progress = PipedConsole(stderr=True)
     with progress.status("Starting") as status:

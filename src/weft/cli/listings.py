@@ -15,9 +15,9 @@ T = TypeVar("T")
 
 def tasks(name: Annotated[str | None, typer.Argument(help="Show only this task.")] = None) -> None:
     """List the built-in tasks and their options."""
+    from weft.job.task_loading import load_class
     from weft.report.terminal import render_tasks
     from weft.settings.options import describe
-    from weft.task_loading import load_class
     from weft.tasks import TASKS
 
     rows = [

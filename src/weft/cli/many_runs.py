@@ -100,11 +100,11 @@ def compare(
     **settings: Any,
 ) -> None:
     """Compare patterns on a task or a script, and recommend one."""
-    from weft.comparison.api import compare as race
-    from weft.comparison.folder import PAGE
-    from weft.comparison.table import ComparisonDisplay, render
-    from weft.driver import Interrupts
+    from weft.clusters.interrupts import Interrupts
     from weft.settings.options import parse_assignments
+    from weft.tools.comparison.api import compare as race
+    from weft.tools.comparison.folder import PAGE
+    from weft.tools.comparison.table import ComparisonDisplay, render
 
     if data is not None:
         t = [*t, data_option(data)]
@@ -219,11 +219,11 @@ def tune(
 
     Searches the settings of a task or a script, its pattern and its codec, on one machine or many.
     """
-    from weft.driver import Interrupts
+    from weft.clusters.interrupts import Interrupts
     from weft.settings.options import parse_assignments
-    from weft.tuning.api import tune as search
-    from weft.tuning.space import split_assignments
-    from weft.tuning.terminal import StudyDisplay
+    from weft.tools.tuning.api import tune as search
+    from weft.tools.tuning.space import split_assignments
+    from weft.tools.tuning.terminal import StudyDisplay
 
     if data is not None:
         t = [*t, data_option(data)]
@@ -279,10 +279,10 @@ def chaos(
     Compares the run with an undisturbed twin. Exits with status 3 if the pattern's guarantee was broken, and with
     status 1 if no fault landed.
     """
-    from weft.chaos_testing.api import chaos as disturb
-    from weft.chaos_testing.results import render
     from weft.report.formatting import format_share
     from weft.settings.options import parse_assignments
+    from weft.tools.chaos.api import chaos as disturb
+    from weft.tools.chaos.results import render
 
     if data is not None:
         t = [*t, data_option(data)]

@@ -13,7 +13,7 @@ from weft.cli.arguments import (
     RunArgument,
 )
 from weft.cli.console import echo, print_json
-from weft.config import RunFolder
+from weft.storage.run_folder import RunFolder
 
 
 def diff(
@@ -106,9 +106,9 @@ def trace(
 
     Other runs with --trace write their trace automatically when they end.
     """
-    from weft.config import SPANS, TRACE
     from weft.events import read_events
     from weft.report.trace import merge
+    from weft.storage.run_folder import SPANS, TRACE
 
     folder = RunFolder.open(run_dir)
     echo(merge(folder.path / SPANS, out or folder.path / TRACE, read_events(folder.events)))

@@ -119,7 +119,7 @@ def launch(
     docs/scripts.md.
     """
     from weft.clusters.host_list import format_hosts, parse_hosts
-    from weft.scripts import launcher
+    from weft.scripts.launch import launcher
     from weft.scripts.spec import ScriptRequest, ScriptSpec
     from weft.settings.options import parse_assignments
 

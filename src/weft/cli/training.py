@@ -171,7 +171,7 @@ def join(
     """
     import dataclasses
 
-    from weft.driver import Interrupts
+    from weft.clusters.interrupts import Interrupts
     from weft.driver.join_client import join
 
     console = PipedConsole(stderr=json_)

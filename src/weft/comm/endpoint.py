@@ -26,7 +26,7 @@ from weft.comm import framing
 from weft.comm.framing import FrameKind, Head, Meta
 from weft.comm.link import DEADLINE_S, name_ranks, timeout_error
 from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, PeerLost, from_wire, to_wire
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
 
 Buffer = bytes | bytearray | memoryview
 #: A callback that returns the destination of a payload, as views whose lengths add up to ``head.payload_bytes``. It may

@@ -39,7 +39,7 @@ from weft.data.tables.foreign_tables import uncalculated
 from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
 from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, RecordSpan, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
-from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
+from weft.storage.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -8,6 +8,6 @@ from weft.driver.api import explain, probe, resume, run
 from weft.driver.join_client import join
 from weft.driver.launch import start
 from weft.driver.request import make_config
-from weft.driver.supervision.results import RunResult
+from weft.job.result import RunResult
 
 __all__ = ["Interrupts", "RunResult", "explain", "join", "make_config", "probe", "resume", "run", "start"]

@@ -11,21 +11,23 @@ from weft.clusters.agents.versions import versions
 from weft.clusters.base import Cluster, Session
 from weft.clusters.interrupts import Interrupts
 from weft.codecs.selection import Probe
-from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder, TaskRef
+from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, TaskRef
 from weft.driver.launch import finished_result, lead_or_follow, resume_with, start, this_launch
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
-from weft.driver.request import make_config, make_task_ref, open_cluster
+from weft.driver.request import make_config, open_cluster
 from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout
-from weft.driver.supervision.results import RunResult
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import RunFolderError
+from weft.job.references import make_task_ref
+from weft.job.result import RunResult
+from weft.job.task_loading import check_not_imported
 from weft.patterns.base import Pattern
 from weft.plan import Plan
 from weft.report.audience import ApiObserver
 from weft.report.exporters import Observer
-from weft.task_loading import check_not_imported
+from weft.storage.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from weft.comm.fault_injection import Fault

@@ -16,13 +16,13 @@ import msgspec
 
 from weft.clusters.base import Session
 from weft.clusters.temporary_workers import call, call_all
-from weft.config import EQUIVALENCE, RunFolder
-from weft.driver.planning.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
-from weft.driver.planning.equivalence_result import Equivalence, failure_message
 from weft.driver.planning.prepare import Prepared
 from weft.errors import MemberFailed, NotEquivalent, RunFolderError
+from weft.job.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
+from weft.job.equivalence_result import Equivalence, failure_message
 from weft.report.exporters import Observer
 from weft.report.formatting import format_bytes
+from weft.storage.run_folder import EQUIVALENCE, RunFolder
 
 
 def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Observer) -> Equivalence:

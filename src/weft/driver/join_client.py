@@ -21,11 +21,11 @@ from weft.clusters.process_monitor import STOP_S, Polled, ProcessMonitor, Stoppi
 from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
-from weft.driver.request import make_task_ref
 from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
 from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Reservation
-from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
+from weft.job.references import make_task_ref
+from weft.job.validation import join_address
 from weft.report.lines import LineBuffer
 from weft.utils.shell_commands import join_command
 from weft.version import __version__

@@ -22,19 +22,21 @@ from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
-from weft.config import DATA, ORIGIN, PLAN, Config, RunFolder
-from weft.driver import equivalence_check, validation
+from weft.config import Config
+from weft.driver import equivalence_check
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import command_of, find_run_folder
-from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.run_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
 from weft.events import Event
+from weft.job import validation
+from weft.job.result import RunResult
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported
+from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 
 T = TypeVar("T")

@@ -10,12 +10,13 @@ import msgspec
 
 from weft.clusters.base import Session
 from weft.clusters.temporary_workers import call
-from weft.config import CHECKPOINTS, Config, RunFolder
+from weft.config import Config
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
 from weft.patterns import registry
 from weft.patterns.base import Pattern, dropped_state
 from weft.report.exporters import Observer
+from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 
 

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from weft.config import Config, RunFolder
+from weft.config import Config
+from weft.storage.run_folder import RunFolder
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")

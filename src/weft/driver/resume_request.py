@@ -11,9 +11,10 @@ from weft import cost
 from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
-from weft.driver import validation
-from weft.driver.request import layout, make_task_ref, name_pattern, saving_settings, with_elastic_defaults
+from weft.driver.request import layout, saving_settings, with_elastic_defaults
 from weft.errors import Incompatible
+from weft.job import validation
+from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers

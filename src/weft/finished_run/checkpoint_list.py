@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from weft.config import RunFolder
-from weft.driver.trained_model import best_of
 from weft.errors import CheckpointError
 from weft.events import read_events
+from weft.job.trained_model import best_of
 from weft.report.formatting import format_metric
 from weft.report.summary import Summary
 from weft.resilience import checkpoint
 from weft.resilience.scoreboard import Scores, none_to_nan
+from weft.storage.run_folder import RunFolder
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:

@@ -6,10 +6,11 @@ from pathlib import Path
 
 from torch import Tensor
 
-from weft.config import COMMON_PART, RunFolder
+from weft.config import COMMON_PART
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Difference, largest_difference
+from weft.storage.run_folder import RunFolder
 
 
 def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:

@@ -18,10 +18,11 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from weft.config import RunFolder, temporary_path
-from weft.driver.trained_model import best_step, check_model_complete, model_of, pick_checkpoint
 from weft.errors import CheckpointError, ConfigError, UnknownName
+from weft.job.trained_model import best_step, check_model_complete, model_of, pick_checkpoint
 from weft.resilience.checkpoint import writing
+from weft.storage.atomic import temporary_path
+from weft.storage.run_folder import RunFolder
 from weft.version import __version__
 
 #: The file extension of each format.

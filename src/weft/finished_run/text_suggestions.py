@@ -7,10 +7,10 @@ from pathlib import Path
 
 import torch
 
-from weft.config import RunFolder
-from weft.driver.trained_model import check_model_complete, model_of, pick_checkpoint
 from weft.errors import Incompatible
-from weft.task_loading import load_task
+from weft.job.task_loading import load_task
+from weft.job.trained_model import check_model_complete, model_of, pick_checkpoint
+from weft.storage.run_folder import RunFolder
 
 
 def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:

@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from weft.config import write_atomically
 from weft.errors import RunFolderError
 from weft.privacy.accounting import Mechanism
-from weft.serialization.bounded_json import decode_json
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import decode_json
 
 
 class _Contents(msgspec.Struct, forbid_unknown_fields=True):

@@ -9,12 +9,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from weft.config import SPANS, TENSORBOARD, TRACE, Config, RunFolder
+from weft.config import Config
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers import UPLOADED, check_trackers, trackers_of
 from weft.report.trackers.upload_process import Uploads
+from weft.storage.run_folder import SPANS, TENSORBOARD, TRACE, RunFolder
 from weft.utils.safe_text import sanitize
 from weft.utils.tracebacks import PACKAGE
 

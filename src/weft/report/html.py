@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 from markupsafe import Markup, escape
 
-from weft.config import PLAN, REPORT, Config, RunFolder, write_atomically
+from weft.config import Config
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
@@ -27,7 +27,9 @@ from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
 from weft.report.templating import now, render_template
-from weft.serialization.bounded_json import decode_json
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import PLAN, REPORT, RunFolder
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
 

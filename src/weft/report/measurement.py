@@ -12,12 +12,12 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from weft.config import PLAN, RunFolder
 from weft.events import Event, TicksPayload, payload_of, read_events
 from weft.plan import Plan
 from weft.report.run_state import MemberKey, activity_seconds, discard_after
 from weft.report.summary import Summary
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import PLAN, RunFolder
 
 Direction = Literal["min", "max"]
 NOT_REACHED = math.inf

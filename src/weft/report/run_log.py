@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from io import FileIO
 from typing import Any
 
-from weft.config import RunFolder
 from weft.errors import remedy_for
 from weft.events import Event, EventLog, LossAggregator, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
 from weft.report.totals import RunTotals
+from weft.storage.run_folder import RunFolder
 
 MAX_UNWRITTEN = 100_000
 

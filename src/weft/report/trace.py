@@ -19,7 +19,7 @@ from weft.comm.trace_spans import BESIDE, Clock, Span, TraceHeader
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
-from weft.serialization.bounded_json import read_json_lines
+from weft.storage.bounded_json import read_json_lines
 
 LARGE_BYTES = 4 << 20  # the trace is gzipped if the span files are larger than this
 #: Perfetto groups and colors spans by category. A "wait" span is nested inside its exchange.

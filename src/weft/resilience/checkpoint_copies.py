@@ -28,7 +28,7 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.resilience.disk import writing
 from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
 
 CHUNK_BYTES = 4 << 20
 _ONE_AT_A_TIME = threading.Lock()  # ``begin`` removes the other staging folders of this process

@@ -20,10 +20,10 @@ from typing import Any
 import msgspec
 import psutil
 
-from weft.config import fsync_directory
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience.disk import writing
-from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.storage.atomic import fsync_directory
+from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.utils.shell_commands import weft_command
 
 VERSION = 1

@@ -21,8 +21,14 @@ from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
 from weft.cost import LinkSpeed, all_reduce_bytes
-from weft.driver.planning.auto_choices import MeasureRequest, pair_name
-from weft.driver.planning.schedule_trial import Trial, remaining_candidates, trial_group_name, with_settled
+from weft.job.measurements import (
+    MeasureRequest,
+    ScheduleRequest,
+    pair_name,
+    remaining_candidates,
+    trial_group_name,
+    with_settled,
+)
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.context import SafePoint
@@ -78,7 +84,7 @@ def time_candidates(handle: ProcessHandle) -> None:
     As many candidates as fit in memory are loaded at once. They run in turns, so that changes in the machine's speed
     affect them equally. After each turn, rank 0 decides which candidates to keep timing.
     """
-    order, begun = msgspec.convert(handle.spec.payload, Trial, strict=False), time.monotonic()
+    order, begun = msgspec.convert(handle.spec.payload, ScheduleRequest, strict=False), time.monotonic()
     config, rank = order.config, handle.spec.member
     among = [with_settled(order.facts, one) for one in order.contenders]
     names = [

@@ -16,9 +16,9 @@ from weft import events
 from weft.clusters.agents.remote_storage import RemoteSlot
 from weft.clusters.gateway import GatewayClient
 from weft.comm.link import Link, SoloLink, all_gather_object
-from weft.config import CHECKPOINTS, COMMON_PART, part_of
-from weft.driver.supervision.job import AttemptStart, Job
+from weft.config import COMMON_PART, part_of
 from weft.errors import CheckpointError
+from weft.job.spec import AttemptStart, Job
 from weft.patterns import registry
 from weft.patterns.base import Pattern, dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
@@ -31,6 +31,7 @@ from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.resilience.snapshots import DATA_OFFSET, Slot, Snapshot, SnapshotPart, claim_slot, open_slots
 from weft.runtime.reporter import Reporter
+from weft.storage.run_folder import CHECKPOINTS
 
 Parts = Mapping[str, checkpoint.State]
 

@@ -11,6 +11,7 @@ from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
 from weft.config import Config, TaskRef
+from weft.job.task_loading import load_task
 from weft.patterns import registry
 from weft.patterns.base import CommGroup
 from weft.patterns.context import Context, SafePoint
@@ -21,7 +22,6 @@ from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
 from weft.resilience.task_faults import inject_task_faults
 from weft.task import Task
-from weft.task_loading import load_task
 
 
 def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[CommGroup]:

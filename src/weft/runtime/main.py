@@ -18,11 +18,12 @@ from weft.comm.link import WORLD, Link, SoloLink
 from weft.comm.regroup import GroupLink, PeerGroup
 from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
-from weft.config import COMMON_PART, DATA, SPANS, Config
+from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
-from weft.driver import validation
-from weft.driver.supervision.job import Job
 from weft.errors import CommError, ConfigError, PeerFailed, RunFolderError
+from weft.job import validation
+from weft.job.spec import Job
+from weft.job.task_loading import load_task, mark_private
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -38,9 +39,9 @@ from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver, joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import DATA, SPANS
 from weft.task import Task
-from weft.task_loading import load_task, mark_private
 
 
 def learn_facts(handle: ProcessHandle) -> None:

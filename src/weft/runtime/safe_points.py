@@ -10,8 +10,8 @@ import msgspec
 
 from weft.comm.link import Link, all_gather_object
 from weft.comm.trace_spans import Spans
-from weft.driver.supervision.job import Job
 from weft.errors import CommError
+from weft.job.spec import Job
 from weft.patterns.context import LeadershipLost, SafePoint
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import Saver

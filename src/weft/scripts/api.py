@@ -8,17 +8,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-from weft.driver.request import name_pattern
 from weft.errors import ConfigError, WeftError, to_wire
+from weft.job.references import name_pattern
 from weft.patterns.base import Pattern
-from weft.scripts.attached_run import AttachedRun
+from weft.scripts.attached.equivalence.trial import EquivalenceTrial
+from weft.scripts.attached.lockstep import Lockstep
+from weft.scripts.attached.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state
+from weft.scripts.attached.run import AttachedRun
 from weft.scripts.connection import connect
 from weft.scripts.ddp.interception import intercept
 from weft.scripts.ddp.run import DDPRun
-from weft.scripts.equivalence.trial import EquivalenceTrial
-from weft.scripts.lockstep import Lockstep
 from weft.scripts.process import Process, this_process
-from weft.scripts.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state
 from weft.scripts.spec import ScriptRequest
 
 

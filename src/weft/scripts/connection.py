@@ -9,13 +9,15 @@ from pathlib import Path
 import torch
 
 from weft.comm.link import Link, all_gather_object
-from weft.config import RunFolder
+from weft.config import Config
 from weft.errors import ConfigError
+from weft.patterns.facts import Facts
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.request import make_config, open_folder, request_from_environment
 from weft.scripts.spec import ScriptRequest
+from weft.storage.run_folder import RunFolder
 
 
 def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -> tuple[Rendezvous, Link, Recorder]:
@@ -58,3 +60,13 @@ def connect_later(process: Process) -> tuple[Rendezvous, Recorder]:
     config = make_config(spec.request, spec.command, rendezvous.world)
     rendezvous.meet(config.deadline_s, False, "")
     return rendezvous, Recorder(process, RunFolder(Path(spec.folder)), config, rendezvous)
+
+
+EXTRA_BYTES = 1 << 20  # link capacity for data other than gradients
+
+
+def open_model_link(rendezvous: Rendezvous, config: Config, facts: Facts, device: torch.device) -> Link:
+    """Open the link that carries a model's gradients or parameters."""
+    nbytes = sum(p.nbytes for p in facts.params if p.trainable and config.pattern != "sharded")
+    messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
+    return rendezvous.link(device, EXTRA_BYTES + facts.running_bytes + nbytes, messages)

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import torch
 
-from weft.config import Config, RunFolder
+from weft.config import Config
 from weft.errors import RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage
@@ -23,11 +23,11 @@ from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
 from weft.runtime.reporter import TICK_S, USAGE_S, sum_reports
-from weft.scripts.console import Warnings
 from weft.scripts.process import Process
 from weft.scripts.rendezvous import Rendezvous
-from weft.scripts.script_log import Begin, ScriptLog
+from weft.scripts.script_log import Begin, ScriptLog, Warnings
 from weft.scripts.spec import say
+from weft.storage.run_folder import RunFolder
 
 PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")

@@ -16,13 +16,14 @@ import msgspec
 
 from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
-from weft.config import Config, RunFolder, TaskRef
-from weft.driver import validation
+from weft.config import Config, TaskRef
 from weft.errors import Incompatible
+from weft.job import validation
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.scripts.spec import DEADLINE_S, ScriptRequest
 from weft.settings.options import parse_assignments
+from weft.storage.run_folder import RunFolder
 
 PATTERN, RUN_DIR = "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
 

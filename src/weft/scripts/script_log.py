@@ -14,17 +14,19 @@ from typing import Any
 
 import msgspec
 
-from weft.config import PLAN, RESULT, Config, RunFolder
-from weft.driver.supervision.results import RunResult
+from weft.config import Config
 from weft.errors import Interrupted, RunFolderError
 from weft.events import Event, EventLog, read_events
+from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
 from weft.report.bottleneck import RunSetup, diagnose
-from weft.report.exporters import Observer, exported
+from weft.report.exporters import Observer, SilentObserver, exported
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.scripts.request import SUPPORTED_OPTIONS
+from weft.scripts.spec import say
+from weft.storage.run_folder import PLAN, RESULT, RunFolder
 
 
 class Begin(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,3 +156,11 @@ class ScriptLog(RunLog):
             run_dir=str(self.folder.path),
             bottleneck=bottleneck,
         )
+
+
+class Warnings(SilentObserver):
+    def on_event(self, event: Event) -> None:
+        if event.kind == "warning":
+            say(f"warning: {event.values['text']}")
+        elif event.kind == "tracker":
+            say(event.values["text"])

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.nn.modules.batchnorm import _NormBase
+from torch.optim import Optimizer
 
 from weft.comm.link import Link
 from weft.config import Config
@@ -144,3 +145,7 @@ class GradientWeight:
     def _weighed(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
         """Scale the gradients. A factor of 0 returns zeros, because a loss over no examples can have NaN gradients."""
         return tuple(g if g is None else g * self.factor if self.factor else torch.zeros_like(g) for g in gradients)
+
+
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [p for group in optimizer.param_groups for p in group["params"]]

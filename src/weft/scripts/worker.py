@@ -15,8 +15,8 @@ import msgspec
 from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
 from weft.machine.resource_limits import usable_cores
-from weft.scripts.equivalence.file_guard import FileGuard
 from weft.scripts.file_changes import watch_files
+from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
 from weft.scripts.metrics import capture_output, parse_metric
 from weft.scripts.patching import when_imported

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
-from weft.driver.validation import join_address
 from weft.errors import ConfigError, WeftError
+from weft.job.validation import join_address
 from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon

@@ -12,9 +12,9 @@ from torch import nn
 from weft.comm.identity import Identity, read_roster
 from weft.config import Config
 from weft.data.seeding import key_int
-from weft.driver.task_digest import MAIN
-from weft.driver.validation import join_address
 from weft.errors import ConfigError, TaskError
+from weft.job.task_digest import MAIN
+from weft.job.validation import join_address
 from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
 from weft.patterns.preflight.data_samples import GOLDEN

@@ -13,8 +13,8 @@ import torch
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from weft.comm.identity import Identity, Party, read_roster
-from weft.driver.request import make_task_ref
 from weft.errors import ConfigError
+from weft.job.references import make_task_ref
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.deployed import check_deployable
 from weft.patterns.federated.pattern import Federated

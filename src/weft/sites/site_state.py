@@ -12,12 +12,13 @@ from typing import Any
 
 import msgspec
 
-from weft.config import LEDGER, write_atomically
 from weft.errors import RunFolderError
 from weft.events import truncate_partial_line
 from weft.privacy.ledger import Ledger
-from weft.serialization.bounded_json import read_json_lines
 from weft.sites.messages import Update
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import read_json_lines
+from weft.storage.run_folder import LEDGER
 
 SENT, LAST_REPLY = "sent.jsonl", "last-reply.msgpack"
 

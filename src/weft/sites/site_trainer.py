@@ -13,6 +13,7 @@ from weft.config import Config, TaskRef
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
 from weft.errors import DataError, UnknownName, WeftError
+from weft.job.task_loading import load_task, mark_private
 from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
@@ -42,7 +43,6 @@ from weft.sites.server_model import describe_layers, describe_model
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
 from weft.task import Parameters, Task, count_examples
-from weft.task_loading import load_task, mark_private
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 

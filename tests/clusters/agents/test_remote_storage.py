@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from weft.clusters.agents import remote_storage
 from weft.clusters.agents.remote_storage import RemoteSlot, StorageServer, send_file
-from weft.config import EVENTS, RunFolder
 from weft.resilience.snapshots import Slot, create_slots
+from weft.storage.run_folder import EVENTS, RunFolder
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from weft.config import Config, TaskRef
 from weft.cost import LinkSpeed, StepCost
 from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
-from weft.driver.planning.saving import Saving
+from weft.job.saving import Saving
 from weft.patterns import registry
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.facts import Facts, OptimizerFacts, ParamFact

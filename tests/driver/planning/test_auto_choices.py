@@ -23,7 +23,6 @@ from weft.clusters import PRELOAD, pick_cluster
 from weft.codecs import spec
 from weft.codecs.selection import Probe, choose
 from weft.comm import link_benchmark
-from weft.config import RunFolder
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import PROBED_CODECS
 from weft.driver.request import make_probe_config
@@ -33,6 +32,7 @@ from weft.finished_run.difference import final_parameters
 from weft.report.exporters import SilentObserver
 from weft.report.probe import render_probe
 from weft.runtime import benchmark
+from weft.storage.run_folder import RunFolder
 from weft.testing import Fault, kill, throttle
 from weft.testing.hosts import hosts
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import weft
 from weft import Mesh, Pipeline
 from weft.clusters.base import LinkSpec
-from weft.config import Config, Measurements, PipelineChoice, RunFolder, TaskRef
+from weft.config import Config, Measurements, PipelineChoice, TaskRef
 from weft.driver import explain
 from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto_choices import Resolved
@@ -35,6 +35,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     contenders,
 )
 from weft.report.exporters import SilentObserver
+from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
 
@@ -76,7 +77,7 @@ class Takes:
         self.seconds, self.pace, self.fails, self.room = seconds, pace, fails, room
         self.seen = list[list[str]]()
 
-    def __call__(self, resolved: Resolved, order: schedule_trial.Trial, *_: Any) -> list[list[float]]:
+    def __call__(self, resolved: Resolved, order: schedule_trial.ScheduleRequest, *_: Any) -> list[list[float]]:
         names = [one.schedule for one in order.contenders]
         self.seen.append(names)
         if set(names) & set(self.fails):
@@ -181,7 +182,7 @@ def test_trials_end_when_they_have_taken_what_they_may(monkeypatch: pytest.Monke
     allowed = schedule_trial.TRIAL_FRACTION * 10_000 * schedule_trial.predicted_s(resolved, links_of)
 
     class Slow(Takes):
-        def __call__(self, resolved: Resolved, order: schedule_trial.Trial, *rest: Any) -> list[list[float]]:
+        def __call__(self, resolved: Resolved, order: schedule_trial.ScheduleRequest, *rest: Any) -> list[list[float]]:
             given.append(order.seconds)
             clock[0] += 0.4 * allowed
             return super().__call__(resolved, order, *rest)
@@ -322,7 +323,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     run_dir, watching, real = tmp_path / "run", Watching(), schedule_trial.try_out
     tried: list[tuple[PipelineChoice, list[float]]] = []
 
-    def try_out(resolved: Resolved, order: schedule_trial.Trial, *rest: Any) -> list[list[float]]:
+    def try_out(resolved: Resolved, order: schedule_trial.ScheduleRequest, *rest: Any) -> list[list[float]]:
         took = real(resolved, order, *rest)
         tried.extend(zip(order.contenders, took, strict=True))
         return [[1.0 / (1 + k)] * schedule_trial.MIN_TURNS for k in range(len(took))]

@@ -17,13 +17,14 @@ from tests.support.state_equality import assert_same
 from tests.support.strikes import AtSteps, Slow, send
 
 import weft
-from weft.driver import Interrupts, make_config
+from weft.clusters.interrupts import Interrupts
+from weft.driver import make_config
 from weft.driver.request import open_cluster
 from weft.driver.supervision import background_saver, resizing
 from weft.errors import Interrupted, MemberFailed
 from weft.events import losses_of
 from weft.finished_run.difference import final_parameters
-from weft.tuning.runner import train
+from weft.tools.tuning.runner import train
 
 pytestmark = pytest.mark.multiprocess
 JOB = {"steps": 120, "batch": 25, "dtype": "float64", "seed": 3, "workers": 2}

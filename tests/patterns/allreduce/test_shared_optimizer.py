@@ -21,7 +21,7 @@ from torch import Tensor, nn
 import weft
 from weft.comm.link import Link
 from weft.comm.shm import Region, ShmLink, supported
-from weft.config import COMMON_PART, Config, RunFolder, TaskRef
+from weft.config import COMMON_PART, Config, TaskRef
 from weft.cost import all_reduce_bytes
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.events import read_events
@@ -32,6 +32,7 @@ from weft.patterns.context import Context, Resume
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.loop import set_up, train
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
+from weft.storage.run_folder import RunFolder
 from weft.testing.conformance import in_processes
 
 multiprocess = pytest.mark.multiprocess

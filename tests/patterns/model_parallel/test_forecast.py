@@ -14,7 +14,7 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
-from weft.driver.planning.saving import Saving
+from weft.job.saving import Saving
 from weft.patterns.aspects import tail_numel
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts

@@ -18,9 +18,9 @@ from weft.clusters.agents.remote_storage import send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
-from weft.config import DATA, SPANS
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
+from weft.storage.run_folder import DATA, SPANS
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 

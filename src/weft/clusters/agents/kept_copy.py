@@ -12,12 +12,13 @@ from typing import Any
 import msgspec
 
 from weft.clusters.agents.remote_storage import StorageServer
-from weft.config import ORIGIN, Config, RunFolder
+from weft.config import Config
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
 from weft.resilience.checkpoint_copies import write_snapshot
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
 from weft.resilience.snapshots import create_slots, open_slots
+from weft.storage.run_folder import ORIGIN, RunFolder
 
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}

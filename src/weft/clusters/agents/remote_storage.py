@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from weft.clusters.gateway import Call
-from weft.config import DATA, EVENTS, PLAN, SPANS, RunFolder, write_atomically
 from weft.resilience.checkpoint_copies import write_snapshot
 from weft.resilience.checkpoint_folder import Saved
 from weft.resilience.snapshots import Slot
+from weft.storage.atomic import write_atomically
+from weft.storage.run_folder import DATA, EVENTS, PLAN, SPANS, RunFolder
 
 CHUNK_BYTES = 1 << 20  # small enough that events do not wait long behind it
 WHOLE_FILES = (PLAN, DATA)

@@ -26,9 +26,9 @@ from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.forked_process import STOP
 from weft.clusters.network_namespace import NetworkNamespace
-from weft.config import DATA, RunFolder
 from weft.errors import CommError, MemberFailed, from_wire
 from weft.machine.descriptors import wait_ready
+from weft.storage.run_folder import DATA, RunFolder
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
 
 logger = logging.getLogger(__name__)

@@ -26,30 +26,13 @@ from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
 from weft.errors import ConfigError
+from weft.job.measurements import MeasureRequest, pair_name
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
-
-
-class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings sent to the temporary workers that measure links and codecs.
-
-    Attributes:
-        codecs: The codecs to time.
-        pairs: The pairs of ranks whose connections are measured separately.
-        hosts: The number of workers on each host, if the link is hierarchical.
-    """
-
-    config: Config
-    facts: Facts
-    transport: str
-    codecs: list[str]
-    pairs: list[tuple[int, int]] = []
-    hosts: list[int] = []
-    thorough: bool = False
 
 
 @dataclass
@@ -69,10 +52,6 @@ class MeasureResults:
             latency_s=max(row.latency_s for row in rows),
             bytes_per_s=min(row.bytes_per_s for row in rows),
         )
-
-
-def pair_name(pair: tuple[int, int]) -> str:
-    return f"{pair[0]}-{pair[1]}"
 
 
 def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:

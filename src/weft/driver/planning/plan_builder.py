@@ -13,7 +13,7 @@ from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
-from weft.driver.planning.saving import Saving
+from weft.job.saving import Saving
 from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan

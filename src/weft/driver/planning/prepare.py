@@ -10,22 +10,22 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session
-from weft.config import CHECKED_STEPS, Config, RunFolder
-from weft.driver import validation
+from weft.config import CHECKED_STEPS, Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, check_pattern_switch, resume_notes
 from weft.driver.planning.auto_choices import Resolved, resolve
-from weft.driver.planning.equivalence_plan import describe_check
-from weft.driver.planning.equivalence_result import Equivalence
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, host_memory_of, shortage_of
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.plan_builder import make_plan
-from weft.driver.planning.saving import Saving, choose_saving
 from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.errors import ConfigError
 from weft.events import Event
+from weft.job import validation
+from weft.job.equivalence_plan import describe_check
+from weft.job.equivalence_result import Equivalence
+from weft.job.saving import Saving, choose_saving
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -33,6 +33,7 @@ from weft.patterns.facts import Facts
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
 from weft.resilience.disk import check_writable
+from weft.storage.run_folder import RunFolder
 
 
 @dataclass(frozen=True)

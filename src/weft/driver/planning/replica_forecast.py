@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from weft import cost
 from weft.config import Config
-from weft.driver import validation
 from weft.driver.planning.memory import memory_of
 from weft.errors import WeftError
+from weft.job import validation
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts

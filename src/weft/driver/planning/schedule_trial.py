@@ -21,18 +21,23 @@ import msgspec
 from weft.clusters.base import LinkSpec, Session, all_reduce_bytes_fn
 from weft.clusters.temporary_workers import call_all
 from weft.codecs.selection import format_time
-from weft.config import Config, PipelineChoice
+from weft.config import PipelineChoice
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved
 from weft.errors import DeadlineExceeded, MemberFailed
 from weft.events import Event
+from weft.job.measurements import (
+    MIN_TURNS,
+    ScheduleRequest,
+    logs_of,
+    trial_group_name,
+    with_settled,
+)
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 MAX_TURNS = 16  # the maximum number of turns
-MIN_TURNS = 4  # turns before a candidate can be eliminated
-ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eliminated
 TURN_S = 0.2  # minimum duration of a candidate's turn; short steps are repeated to fill it
 START_S = 5.0  # estimated startup time of the workers
 TRIAL_FRACTION = 0.05  # the fraction of the predicted remaining run time that a trial may take
@@ -41,21 +46,6 @@ PROGRESS_S = 10.0  # report progress at this interval even if no candidate was e
 
 #: Returns the links of a pattern's groups. The speed, if known, applies to the first link.
 LinksOf = Callable[[Pattern, Facts, LinkSpeed | None], list[LinkSpec]]
-
-
-class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of a trial, which times several pipeline schedules in turns.
-
-    In each turn, every remaining candidate runs ``steps`` steps. No new turn starts once ``seconds`` have passed.
-    """
-
-    config: Config
-    facts: Facts
-    contenders: list[PipelineChoice]
-    total_steps: int
-    steps: int
-    turns: int
-    seconds: float
 
 
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
@@ -109,7 +99,7 @@ def decide(
     while waiting and (not took or time.monotonic() + longest <= until):
         begun = time.monotonic()
         among = waiting[:1] if alone else waiting
-        order = Trial(
+        order = ScheduleRequest(
             config=resolved.config,
             facts=resolved.facts,
             contenders=[contenders[k] for k in among],
@@ -140,7 +130,7 @@ def decide(
 
 
 def try_out(
-    resolved: Resolved, order: Trial, links_of: LinksOf, session: Session, observer: Observer
+    resolved: Resolved, order: ScheduleRequest, links_of: LinksOf, session: Session, observer: Observer
 ) -> list[list[float]]:
     """Run one trial, and return each candidate's step time in each turn.
 
@@ -180,7 +170,7 @@ def try_out(
     return took
 
 
-def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
+def trial_links(resolved: Resolved, order: ScheduleRequest, links_of: LinksOf) -> list[LinkSpec]:
     """Return the links needed to time all candidate schedules in one set of workers.
 
     The candidates share one link per process group, with enough buffer space for all of them. Links for background
@@ -196,27 +186,7 @@ def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[Lin
     return list(links.values())
 
 
-def trial_group_name(contender: int, name: str, aside: bool) -> str:
-    """Return the name that the process group ``name`` has for candidate number ``contender`` during a trial.
-
-    Groups for background communication (``aside``) get a separate name per candidate. The others are shared.
-    """
-    return f"{name} ({contender})" if aside else name
-
-
 # -- statistics
-
-
-def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
-    """Normalize the step times in ``took`` to remove changes in the machine's speed between turns.
-
-    The baseline of a turn is the mean log step time of the candidates that ran in every turn. Returns each candidate's
-    log step times minus these baselines, and the baselines themselves.
-    """
-    most = max(map(len, took.values()))
-    stayed = [turns for turns in took.values() if len(turns) == most]
-    pace = [statistics.fmean(map(math.log, turn)) for turn in zip(*stayed, strict=True)]
-    return {k: [math.log(s) - p for s, p in zip(turns, pace, strict=False)] for k, turns in took.items()}, pace
 
 
 def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
@@ -224,26 +194,6 @@ def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
     logs, pace = logs_of(took)
     usual = statistics.median(pace)
     return {k: math.exp(usual + statistics.fmean(turns)) for k, turns in logs.items()}
-
-
-def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[int]:
-    """Return the indices of the candidates that should run another turn.
-
-    The list is empty when the trial is over, because one candidate has won or ``turns`` turns have been run.
-    """
-    most = max(map(len, took))
-    going = {k: each for k, each in enumerate(took) if len(each) == most}
-    if most >= turns:
-        return []
-    if most < MIN_TURNS or len(took) == 1:
-        return list(going)
-    logs, _ = logs_of(going)
-    means = {k: statistics.fmean(each) for k, each in logs.items()}
-    apart = sum((value - means[k]) ** 2 for k, each in logs.items() for value in each)
-    variance = apart / ((len(going) - 1) * (most - 1))
-    behind = ELIMINATION_Z * math.sqrt(2 * variance / most)
-    left = [k for k, mean in means.items() if mean <= min(means.values()) + behind]
-    return left if len(left) > 1 else []
 
 
 def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], seconds: Mapping[int, float]) -> Resolved:
@@ -265,8 +215,3 @@ def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], second
         news={**(resolved.news or {}), **msgspec.to_builtins(measured)},
         tried_s=seconds[order[0]],
     )
-
-
-def with_settled(facts: Facts, settled: PipelineChoice) -> Facts:
-    assert facts.pipeline is not None
-    return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))

@@ -22,21 +22,21 @@ from weft.clusters.base import (
 )
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import GRACE_S, Polled, ProcessMonitor, Stopping
-from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt
-from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_listener import Hello
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.errors import Interrupted
 from weft.events import Event
+from weft.job.spec import Job
 from weft.patterns.base import enumerate_processes
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
+from weft.storage.run_folder import RunFolder
 from weft.utils.shell_commands import weft_command
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
-from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.host_copy import HostCopy
@@ -25,6 +24,7 @@ from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
 from weft.resilience.snapshots import Snapshot, create_slots, open_slots
+from weft.storage.run_folder import RunFolder
 
 RETRY_S = 0.5
 DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for a full disk

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from weft.clusters.process_monitor import ProcessMonitor
-from weft.config import HANG, RunFolder
 from weft.driver.supervision.hang_report import Hang
 from weft.errors import MemberFailed
 from weft.events import Event
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure
+from weft.storage.run_folder import HANG, RunFolder
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 

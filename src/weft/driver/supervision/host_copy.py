@@ -13,12 +13,12 @@ import msgspec
 
 from weft.clusters.agents.remote_storage import WHOLE_FILES, RemoteSlot, send_file
 from weft.clusters.agents.session import AgentSession, Node
-from weft.config import CONFIG, EVENTS, RunFolder
 from weft.driver.planning.prepare import Prepared
 from weft.errors import DamagedCheckpoint, WeftError
 from weft.resilience.checkpoint_copies import copy_snapshot, stage_checkpoint
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
 from weft.resilience.snapshots import Snapshot, open_slots
+from weft.storage.run_folder import CONFIG, EVENTS, RunFolder
 from weft.utils.shell_commands import weft_command
 
 POLL_S, RETRY_S, LAST_UPDATE_S = 0.25, 5.0, 20.0

@@ -16,14 +16,14 @@ import msgspec
 
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, SessionEvent
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.job import AttemptStart, Job
 from weft.driver.supervision.join_listener import ANY_HOST, Hello, JoinListener, Refusal, reply_and_close
-from weft.driver.validation import join_address
 from weft.errors import WeftError
 from weft.events import Event
+from weft.job.spec import AttemptStart, Job
+from weft.job.validation import join_address
+from weft.storage.run_folder import RunFolder
 
 MEMBER_BYTES = 16 << 20  # maximum message size for an admitted worker
 

@@ -9,16 +9,17 @@ from collections.abc import Iterator
 from weft.clusters.base import Session, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.config import PLAN, Config, RunFolder
+from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.resume_request import resumed_config
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Reservation, tell
-from weft.driver.validation import MAX_PROCESSES, join_address
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
+from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
+from weft.storage.run_folder import PLAN, RunFolder
 from weft.utils.shell_commands import weft_command
 
 POLL_S = 0.1

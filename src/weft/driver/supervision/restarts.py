@@ -12,8 +12,8 @@ import msgspec
 
 from weft.clusters.base import MemberSpec, Session
 from weft.config import Config
-from weft.driver.supervision.job import Job
 from weft.events import Event
+from weft.job.spec import Job
 from weft.patterns.base import Role
 from weft.resilience.failure_policy import Decision, Failure, RestartBudget, decide
 

@@ -3,128 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from weft.config import RunFolder, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
+from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
 from weft.report.bottleneck import RunSetup, diagnose
-from weft.report.summary import RESULT_KEYS
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
-from weft.task import Task
+from weft.storage.run_folder import RunFolder
 
 if TYPE_CHECKING:
-    import torch
-
-
-@dataclass(frozen=True)
-class RunResult:
-    """The result of ``weft.run`` or ``weft.resume``.
-
-    For a resumed run, ``steps`` and ``whole_seconds`` cover the entire run, while ``seconds``, ``examples_per_s``,
-    ``bytes_sent`` and ``bottleneck`` cover only the steps after ``resumed_at``.
-
-    Attributes:
-        loss: The final validation loss.
-        train_loss: The mean training loss over the last 50 steps.
-        metrics: The task's final validation metrics.
-        steps: The number of completed steps.
-        seconds: The time from starting the workers to the end of the run.
-        examples_per_s: The training throughput.
-        bytes_sent: The bytes sent by all processes.
-        world: The number of workers.
-        run_dir: The run folder.
-        bottleneck: What limited the throughput, and how to improve it.
-        notes: Statistics from ``Task.notes`` that help to interpret the result.
-        equivalence: The result of the equivalence check, or "" if there was none.
-        resumed_at: The step that the run resumed from, or 0.
-        whole_seconds: ``seconds`` plus the time spent before any resume.
-        best_step: The step of the checkpoint kept by ``keep_best``, or 0.
-        best_metrics: The validation metrics of that checkpoint, including the loss.
-        ended_early: The reason why ``stop_early`` or the privacy budget ended the run, or "".
-        epsilon: The differential privacy spent by the whole run, or None if it is not private.
-        privacy: What ``epsilon`` guarantees and what it does not cover, or "".
-
-    Example:
-        result = weft.run("digits", workers=2)
-        print(result.metrics["accuracy"], result.examples_per_s)
-    """
-
-    loss: float
-    train_loss: float
-    metrics: dict[str, float]
-    steps: int
-    seconds: float
-    examples_per_s: float
-    bytes_sent: int
-    world: int
-    run_dir: str
-    bottleneck: str = ""
-    notes: dict[str, float] = field(default_factory=dict)
-    equivalence: str = ""
-    resumed_at: int = 0
-    whole_seconds: float = math.nan
-    best_step: int = 0
-    best_metrics: dict[str, float] = field(default_factory=dict)
-    ended_early: str = ""
-    epsilon: float | None = None
-    privacy: str = ""
-
-    def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
-        """Load the trained model into this process.
-
-        The model is built as on a worker, by calling the task's ``data()`` and ``model()``.
-
-        Args:
-            best: Load the checkpoint kept by ``keep_best`` instead of the last one.
-            task: A task that builds the model in place of the run's own.
-
-        Returns:
-            The model, on the CPU and in eval mode.
-
-        Raises:
-            CheckpointError: If the checkpoint is missing or damaged.
-            Incompatible: If the pattern does not produce a complete model.
-
-        Example:
-            model = weft.run("digits", keep_best="accuracy").model(best=True)
-        """
-        from weft.driver.trained_model import trained_model  # it imports torch
-
-        path, own = vars(self).get("_source", (self.run_dir, None))
-        return trained_model(RunFolder.open(path), own if task is None else task, best)
-
-    def of_task(self, task: TaskRef) -> RunResult:
-        """Remember the task that ``model()`` will use to build the model, and return ``self``.
-
-        The task is not a dataclass field, so that it is never saved or sent to other hosts.
-        """
-        vars(self)["_source"] = (Path(self.run_dir).absolute(), task)
-        return self
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the result as a flat dict, with the task's metrics as top-level keys."""
-        own = {"loss": self.loss, "train_loss": self.train_loss}
-        private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
-        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private
-
-    @classmethod
-    def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
-        """Rebuild a result from the output of ``as_json``.
-
-        JSON stores NaN as null, so None is converted back to NaN.
-        """
-        values: dict[str, Any] = none_to_nan(saved)
-        private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
-        own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
-        own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
-        return cls(metrics=values, **own)
+    pass
 
 
 def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import msgspec
 
-from weft.config import CONFIG, DATA, ORIGIN, PLAN, RESULT, Config, RunFolder, write_atomically
+from weft.config import Config
 from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint, RunFolderError
 from weft.resilience.checkpoint_copies import copy_checkpoint
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.disk import check_writable, writing
 from weft.resilience.scoreboard import SCORES
+from weft.storage.atomic import write_atomically
+from weft.storage.run_folder import CONFIG, DATA, ORIGIN, PLAN, RESULT, RunFolder
 
 
 def check_copy(config: Config, folder: RunFolder, resumes: bool) -> None:

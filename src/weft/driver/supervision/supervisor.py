@@ -9,7 +9,6 @@ import time
 
 from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
-from weft.config import RESULT, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
@@ -19,11 +18,13 @@ from weft.driver.supervision.failures import FailedAttempt, error_of, log_failur
 from weft.driver.supervision.join_server import EndNotice, open_join_server
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.restarts import RestartLimit
-from weft.driver.supervision.results import RunResult, result_of
+from weft.driver.supervision.results import result_of
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
+from weft.job.result import RunResult
 from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
+from weft.storage.run_folder import RESULT, RunFolder
 
 
 def supervise(

@@ -8,13 +8,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from weft.comm.link import all_gather_object
-from weft.config import COMMON_PART, LEDGER
+from weft.config import COMMON_PART
 from weft.patterns.context import Context
 from weft.patterns.facts import NoisePlan
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import NOT_COVERED, example_rate, guarantee
 from weft.privacy.accounting import Mechanism
 from weft.privacy.ledger import Ledger
+from weft.storage.run_folder import LEDGER
 
 RELEASES = "privacy releases"  # the checkpoint key for the length of the ledger
 REPORT_SHARE = 0.05  # the largest share of the time that is spent on computing epsilon for the live view

@@ -8,12 +8,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from weft.config import LEDGER, Config
+from weft.config import Config
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.facts import Facts, NoisePlan
 from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_in
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
+from weft.storage.run_folder import LEDGER
 
 NOT_COVERED = (
     "Not covered by epsilon: the clients' numbers of examples, the validation metrics, preprocessing in the task's "

@@ -9,7 +9,6 @@ import traceback
 
 import msgspec
 
-from weft.config import RunFolder
 from weft.machine.child_processes import survive_sigterm
 from weft.machine.descriptors import wait_ready
 from weft.machine.linux import die_with_parent
@@ -18,6 +17,7 @@ from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
 from weft.report.trackers.upload import TrackerUpload
 from weft.report.trackers.upload_process import MODULE, one_line_error
+from weft.storage.run_folder import RunFolder
 from weft.utils.safe_text import sanitize
 
 

@@ -12,13 +12,14 @@ from typing import Protocol
 
 import msgspec
 
-from weft.config import REPORT, RunFolder, write_atomically
 from weft.events import Event
 from weft.report.html import read_plan, render_for_upload
 from weft.report.trackers.scalars import ScalarRow, Scalars
 from weft.report.trackers.settings import settings_of
 from weft.report.trackers.upload_process import one_line_error, tracker_folder
-from weft.serialization.bounded_json import decode_json
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import REPORT, RunFolder
 from weft.utils.safe_text import hide_passwords
 
 BATCH_EVENTS = 200

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from weft.config import RunFolder
 from weft.events import Event
 from weft.plan import Plan
 from weft.report.redaction import Redaction
+from weft.storage.run_folder import RunFolder
 
 MODULE = "weft.report.trackers"
 FINISH_S = 60.0  # the timeout for all trackers together, after the run has ended

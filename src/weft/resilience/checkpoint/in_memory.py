@@ -13,7 +13,7 @@ from weft.resilience.checkpoint.parts import bytes_of, in_file_order
 from weft.resilience.checkpoint.state import DTYPE_OF, State, decode, encode
 from weft.resilience.checkpoint.store import Checkpoint
 from weft.resilience.snapshots import Slot, SnapshotPart
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
 
 LOCK_S = 60.0
 

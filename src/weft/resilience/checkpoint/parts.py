@@ -20,7 +20,7 @@ from weft.comm.collectives import byte_view
 from weft.resilience.checkpoint.state import DTYPE_OF, NAME_OF, Json
 from weft.resilience.checkpoint_folder import Part, file_of
 from weft.resilience.disk import writing
-from weft.serialization.bounded_json import decode_json
+from weft.storage.bounded_json import decode_json
 
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from weft.clusters.base import ProcessHandle
-from weft.driver.planning.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
-from weft.driver.planning.equivalence_result import Equivalence, StepComparison
+from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
+from weft.job.equivalence_result import Equivalence, StepComparison
 from weft.patterns.preflight.batch_state import preserve_attributes
 from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rounding import rounding_tolerance

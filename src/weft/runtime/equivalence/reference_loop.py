@@ -15,7 +15,7 @@ from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
-from weft.driver.planning.equivalence_plan import EquivalenceRequest
+from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel

@@ -23,7 +23,7 @@ from weft.comm.link import Link
 from weft.errors import Incompatible, PeerLost
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.reducer import Reducer
-from weft.scripts.local_steps import checksum_of_trained, periodic_exchange
+from weft.scripts.periodic_exchange import checksum_of_trained, periodic_exchange
 
 EVERY_STEP = 10  # consecutive steps with an extra round, after which Weft warns
 NOT_AVERAGED = (

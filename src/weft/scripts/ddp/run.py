@@ -24,18 +24,16 @@ from weft.cost import ring_all_reduce_bytes
 from weft.errors import DeadlineExceeded, Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
-from weft.scripts.connection import connect_later
+from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.reducer import AllReducer, Reducer
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
-from weft.scripts.loop_checks import parameters_of
-from weft.scripts.preparation import open_link
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder, describe_pattern
 from weft.scripts.rendezvous import Rendezvous
-from weft.scripts.script_model import facts_of
+from weft.scripts.script_model import facts_of, parameters_of
 
 #: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
 COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
@@ -93,7 +91,7 @@ class DDPRun:
             self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.trainable_bytes, self.world)
             return
         self._forget_unused()
-        link = open_link(self.rendezvous, config, facts, ddp.device)
+        link = open_model_link(self.rendezvous, config, facts, ddp.device)
         reducer = (LocalModel if self.is_local else AllReducer)(ddp, facts, link, self.recorder, self._on_gradient)
         self.reducers.append(reducer)
         self._transport = link.transport

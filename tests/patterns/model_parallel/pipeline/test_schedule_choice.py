@@ -14,7 +14,8 @@ from weft.clusters.base import LinkSpec
 from weft.codecs.selection import LinkRow
 from weft.config import Config, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
-from weft.driver.planning.auto_choices import MeasureRequest, MeasureResults, Resolved, representative_pairs, resolve
+from weft.driver.planning.auto_choices import MeasureResults, Resolved, representative_pairs, resolve
+from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.mesh import Mesh

@@ -1,0 +1,1 @@
+"""What the launcher and the workers share: validation, task loading, requests and results."""

@@ -1,0 +1,97 @@
+"""Requests to the temporary workers that measure links, codecs and pipeline schedules before a run."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from weft.config import Config, PipelineChoice
+from weft.patterns.facts import Facts
+
+MIN_TURNS = 4  # turns before a candidate can be eliminated
+ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eliminated
+
+
+class ScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The settings of a trial, which times several pipeline schedules in turns.
+
+    In each turn, every remaining candidate runs ``steps`` steps. No new turn starts once ``seconds`` have passed.
+    """
+
+    config: Config
+    facts: Facts
+    contenders: list[PipelineChoice]
+    total_steps: int
+    steps: int
+    turns: int
+    seconds: float
+
+
+def trial_group_name(contender: int, name: str, aside: bool) -> str:
+    """Return the name that the process group ``name`` has for candidate number ``contender`` during a trial.
+
+    Groups for background communication (``aside``) get a separate name per candidate. The others are shared.
+    """
+    return f"{name} ({contender})" if aside else name
+
+
+def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
+    """Normalize the step times in ``took`` to remove changes in the machine's speed between turns.
+
+    The baseline of a turn is the mean log step time of the candidates that ran in every turn. Returns each candidate's
+    log step times minus these baselines, and the baselines themselves.
+    """
+    most = max(map(len, took.values()))
+    stayed = [turns for turns in took.values() if len(turns) == most]
+    pace = [statistics.fmean(map(math.log, turn)) for turn in zip(*stayed, strict=True)]
+    return {k: [math.log(s) - p for s, p in zip(turns, pace, strict=False)] for k, turns in took.items()}, pace
+
+
+def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[int]:
+    """Return the indices of the candidates that should run another turn.
+
+    The list is empty when the trial is over, because one candidate has won or ``turns`` turns have been run.
+    """
+    most = max(map(len, took))
+    going = {k: each for k, each in enumerate(took) if len(each) == most}
+    if most >= turns:
+        return []
+    if most < MIN_TURNS or len(took) == 1:
+        return list(going)
+    logs, _ = logs_of(going)
+    means = {k: statistics.fmean(each) for k, each in logs.items()}
+    apart = sum((value - means[k]) ** 2 for k, each in logs.items() for value in each)
+    variance = apart / ((len(going) - 1) * (most - 1))
+    behind = ELIMINATION_Z * math.sqrt(2 * variance / most)
+    left = [k for k, mean in means.items() if mean <= min(means.values()) + behind]
+    return left if len(left) > 1 else []
+
+
+def with_settled(facts: Facts, settled: PipelineChoice) -> Facts:
+    assert facts.pipeline is not None
+    return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))
+
+
+class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The settings sent to the temporary workers that measure links and codecs.
+
+    Attributes:
+        codecs: The codecs to time.
+        pairs: The pairs of ranks whose connections are measured separately.
+        hosts: The number of workers on each host, if the link is hierarchical.
+    """
+
+    config: Config
+    facts: Facts
+    transport: str
+    codecs: list[str]
+    pairs: list[tuple[int, int]] = []
+    hosts: list[int] = []
+    thorough: bool = False
+
+
+def pair_name(pair: tuple[int, int]) -> str:
+    return f"{pair[0]}-{pair[1]}"

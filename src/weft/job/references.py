@@ -1,0 +1,93 @@
+"""References to a task and a pattern, from which another process can rebuild them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from weft import tasks
+from weft.config import TaskRef
+from weft.errors import ConfigError, TaskError, UnknownName
+from weft.job.task_pickling import pickled
+from weft.patterns import registry
+from weft.patterns.base import Pattern
+from weft.settings.options import CommandLineOptions
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+
+def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Validate a pattern, given by name or as an instance, and return its name and options."""
+    if isinstance(pattern, str):
+        registry.build(pattern, options)
+        return pattern, dict(options)
+    if isinstance(pattern, type):
+        raise ConfigError(
+            f"The pattern must be an instance, but the class {pattern.__name__} was passed. Use "
+            f"weft.{pattern.__name__}() instead."
+        )
+    if options:
+        raise ConfigError(
+            "pattern_options can be used only when the pattern is given by name. Pass the options to the pattern's "
+            "constructor instead."
+        )
+    return pattern.name, registry.options_of(pattern)
+
+
+def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
+    """Return a reference from which workers can load the task.
+
+    The task is not imported here, because that might import torch or raise an error.
+    """
+    # An instance is pickled.
+    if not isinstance(task, str):
+        if options:
+            raise ConfigError(
+                "task_options can be used only when the task is given by name. Pass the options to the task's "
+                "constructor instead."
+            )
+        from weft.job.task_loading import check_task
+
+        check_task(task)
+        return TaskRef(name=type(task).__name__, pickled=pickled(task))
+
+    # A built-in task is found by its name.
+    from_text = isinstance(options, CommandLineOptions)
+    if task in tasks.TASKS:
+        tasks.check_file(task, options)
+        return TaskRef(
+            name=task,
+            target=tasks.TASKS[task].target,
+            options=dict(options),
+            from_text=from_text,
+        )
+
+    # Anything else names a class in a file or module.
+    from weft.job.task_loading import check_file, find_class
+
+    if task.endswith(":") or ":" not in task:
+        task = find_class(task) or unknown_task(task)
+    place, _, name = task.rpartition(":")
+    if not place:
+        raise TaskError(f"Task {task!r} has no file or module. Write path/to/file.py:{name} or package.module:{name}.")
+    if place == "__main__":
+        raise TaskError(
+            f"Workers cannot import the task {task!r}, because they do not run your main script. Pass an instance "
+            f"instead of the name: {name}()."
+        )
+    if place.endswith(".py"):
+        place = str(check_file(place).resolve())  # the run may be resumed from another directory
+    return TaskRef(
+        name=name,
+        target=f"{place}:{name}",
+        options=dict(options),
+        from_text=from_text,
+    )
+
+
+def unknown_task(name: str) -> NoReturn:
+    file = Path(f"{name}.py")
+    hint = f"For your own task, pass {file if file.is_file() else 'path/to/file.py'} or path/to/file.py:MyTask."
+    raise UnknownName.of("task", name, tasks.TASKS, hint)

@@ -1,0 +1,44 @@
+"""The instructions that the processes of a run receive at startup."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from weft.config import Config
+from weft.job.saving import Saving
+from weft.patterns.facts import Facts
+from weft.utils.run_origin import ProcessEnvironment
+
+
+class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The step and data position at which the attempt started, for workers that join later."""
+
+    step: int = 0
+    sampler: dict[str, Any] | None = None
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The config and run state that every process receives when it starts."""
+
+    config: Config
+    run_dir: str
+    facts: Facts | None = None
+    total_steps: int = 0
+    saving: Saving = Saving()
+    slots: list[str] = []  # the paths of the launcher's snapshot slots
+    mtbf_s: float = 0.0  # the observed mean time between failures, or 0
+    is_spread: bool = False  # some processes cannot reach the run folder, so all saving goes through the slots
+    gateway: str = ""  # set by a remote agent, through which its processes reach the slots
+    per_host: int = 1  # the largest number of workers on one host
+    shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
+    is_checked: bool = False  # see Session.is_task_checked
+    pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
+    resume_from: str = ""
+    saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name
+    joins: AttemptStart | None = None  # set for a worker that joins later
+    surroundings: ProcessEnvironment = ProcessEnvironment()  # the run's environment, for a worker that joins later
+
+    def pauses(self, step: int) -> bool:
+        return 0 < self.pause_at <= step

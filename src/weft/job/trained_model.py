@@ -1,0 +1,131 @@
+"""Loads a run's trained model from its checkpoints. This module imports torch, so the launcher imports it lazily."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from weft.clusters import SCRIPT
+from weft.config import COMMON_PART, TaskRef
+from weft.data.seeding import key_int
+from weft.errors import CheckpointError, Incompatible, RunFolderError
+from weft.job.task_loading import load_task, mark_private
+from weft.patterns import registry
+from weft.patterns.facts import Casting
+from weft.patterns.training.batch_placement import enter_training, place_model
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.resilience import checkpoint
+from weft.resilience.checkpoint import Checkpoint
+from weft.resilience.scoreboard import Best, Scores
+from weft.storage.run_folder import RunFolder
+from weft.task import Task
+
+
+def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
+    """Load the model from a run's latest or best checkpoint. If ``task`` is None, the run's own task builds it."""
+    check_model_complete(folder)
+    found, skipped = pick_checkpoint(folder, best_step(folder) if best else None)
+    if skipped:  # an older checkpoint would not match the result
+        raise CheckpointError(skipped[0])
+    config, state = folder.config(), model_of(found)
+    model = new_model(folder, config.task if task is None else task, config.seed).cpu()
+    if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
+        place_model(model, None, Casting(dtype=config.dtype))
+    enter_training(model)  # the mode in which it was saved
+    checkpoint.check_same_model(state, model)
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if isinstance(tensor, Tensor) and tensor.dtype != state[name].dtype:
+            tensor.data = tensor.data.to(state[name].dtype)
+    model.load_state_dict(state)
+    model.eval()
+    return model
+
+
+def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
+    """Build the model as a worker does, and leave the caller's random state unchanged.
+
+    ``data()`` is called first, because ``model()`` may depend on it.
+    """
+    # with an outdated driver, device_count() includes unusable GPUs
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)
+    with contextlib.ExitStack() as at_end, preserve_host_rng(), torch.random.fork_rng(gpus):
+        if isinstance(task, TaskRef):
+            if not (task.target or task.pickled):
+                raise RunFolderError(
+                    f"The run in {str(folder.path)!r} was started with a task instance, which is not saved. Pass the "
+                    "task again with result.model(task=...)."
+                )
+            if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
+                at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
+            task = load_task(task)
+        config = folder.config()
+        if registry.build(config.pattern, config.pattern_options).workload.has_private_data:
+            mark_private(task)
+        seed_everything(key_int(seed, "data"))
+        task.data()
+        seed_everything(key_int(seed, "init"))
+        return task.model()
+
+
+def best_of(folder: RunFolder) -> Best | None:
+    """Return the run's best evaluation so far, or None if it has none.
+
+    The record is read from the latest checkpoint whose manifest is intact.
+    """
+    for path in reversed(checkpoint.list_checkpoints(folder.checkpoints)):
+        with contextlib.suppress(CheckpointError):
+            return Scores.saved_in(checkpoint.read_manifest(path).meta).best
+    return None
+
+
+def best_step(folder: RunFolder) -> int:
+    """Return the step of the best checkpoint. Raises CheckpointError if there is none."""
+    if (best := best_of(folder)) is not None:
+        return best.step
+    metric = folder.config().keep_best
+    why = f"no evaluation has produced a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
+    raise CheckpointError(
+        f"The run {str(folder.path)!r} has no best checkpoint, because {why}. Omit --best (best=True in Python) to "
+        "use the latest checkpoint."
+    )
+
+
+def check_model_complete(folder: RunFolder) -> None:
+    """Raise Incompatible if the run's pattern does not produce a standalone model."""
+    config = folder.config()
+    if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
+        raise Incompatible(f"The run {str(folder.path)!r} does not produce a complete model: {why}.")
+
+
+def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
+    """Load the latest intact checkpoint, or the one saved at ``step``, without its per-process state.
+
+    Returns the checkpoint, and the reason for each damaged checkpoint that was skipped.
+    """
+    paths = checkpoint.list_checkpoints(folder.checkpoints)
+    if not paths:
+        when = "every --save-every steps, when it is stopped, and at the end"
+        if folder.config().cluster == SCRIPT:
+            when = "when its script calls run.save()"
+        raise CheckpointError(f"The run {str(folder.path)!r} has no checkpoint yet. It saves one {when}.")
+    if step is not None:
+        steps = {checkpoint.step_of(path): path for path in paths}  # if a step has two checkpoints, the later one wins
+        if step not in steps:
+            have = ", ".join(map(str, steps))
+            raise CheckpointError(
+                f"The run {str(folder.path)!r} has no checkpoint for step {step}. Available steps: {have}."
+            )
+        return checkpoint.load(steps[step], only=(COMMON_PART,)), []
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
+    if found is None:
+        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
+    return found, skipped
+
+
+def model_of(found: Checkpoint) -> dict[str, Any]:
+    state: Any = found.parts[COMMON_PART]
+    return dict(state["model"])

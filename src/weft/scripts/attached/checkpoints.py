@@ -1,0 +1,219 @@
+"""Saves and loads the checkpoints of scripts, in a format that `weft export`, `diff` and `ckpt` can read."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map
+
+from weft import events
+from weft.comm.link import all_gather_object
+from weft.config import COMMON_PART, part_of
+from weft.errors import CheckpointError
+from weft.patterns import registry
+from weft.patterns.aspects import INNER
+from weft.patterns.base import dropped_state
+from weft.patterns.checkpoint_conversion import drop_extra_state
+from weft.patterns.context import Resume
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
+from weft.patterns.training.attributes.extra_state import place_extra_state
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    mean_state,
+    optimizer_state_by_name,
+)
+from weft.patterns.training.rng_state import generator_state, set_generator_state
+from weft.patterns.training.saved_tensors import place_like
+from weft.resilience import checkpoint
+from weft.runtime.checkpointing import save_jointly, saving_pattern
+from weft.scripts.attached.loader import PreparedLoader
+from weft.scripts.attached.lockstep import Call
+from weft.scripts.attached.random_numbers import get_state, gpu_generators, set_state
+from weft.scripts.attached.script_state import is_generator, plain
+from weft.scripts.attached.training import Training
+from weft.scripts.spec import say
+
+LOAD_LAST = "Call run.load() just before the loop, after everything is created and prepared."
+
+
+class GeneratorState:
+    """An adapter that gives a torch, numpy or Python random generator a ``state_dict``."""
+
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+
+    def state_dict(self) -> dict[str, str]:
+        return {"state": generator_state(self.generator)}
+
+    def load_state_dict(self, state: Mapping[str, str]) -> None:
+        set_generator_state(self.generator, state["state"])
+
+
+def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
+    """Return the objects to checkpoint besides the model and optimizers, by name."""
+    named: dict[str, Any] = {}
+    for each in prepared:
+        kind = type(each).__name__.replace("PreparedLoader", "loader")
+        named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = (
+            GeneratorState(each) if is_generator(each) else each
+        )
+    for name, found in training.schedulers_and_scalers().items():
+        others = [each for each in found if not any(each is known for known in prepared)]
+        if len(others) > 1:
+            raise CheckpointError(
+                f"The script has {len(others)} instances of {name}, which a checkpoint cannot tell apart. Pass them "
+                "to run.prepare."
+            )
+        if others:
+            named[name] = others[0]
+    return named
+
+
+def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any]) -> None:
+    """Save a checkpoint. All workers must call this together and share a file system."""
+    link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
+    recorder.check_may_train()
+    of_all, own = training.exchange_state()
+    try:
+        part = {key: value for key, value in own.items() if key != "optimizer"}
+        part["values"] = tree_map(plain, dict(values))
+        others = stateful(training, prepared)
+        # several optimizers may step at different rates
+        may_accumulate = training.has_unapplied_gradients or len(training.optimizers) > 1
+        part["others"] = {name: each.state_dict() for name, each in others.items()}
+        part["gradients"] = training.gradients() if may_accumulate else {}
+        if link.rank == 0:
+            part["unsaved"] = find_unsaved(training, list(others.values()), values)
+            warn_of_unsaved(training, part["unsaved"])
+        part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.has_own_rng}
+        if link.rank == 0:
+            part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
+        if link.rank == 0 or training.optimizers_differ:
+            part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
+        training.lockstep.agree(Call.SAVE)  # for a sharded model, the other workers help to gather it here
+        step = training.lockstep.steps
+        meta = {
+            "step": step,
+            "pattern": config.pattern,
+            "pattern_options": config.pattern_options,
+            "events": events.VERSION,
+        }
+        known = {"step": step, "world": link.world, "meta": meta, "keep": config.keep}
+        saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known)
+    finally:
+        training.after_checkpoint()
+    if saved is not None:
+        recorder.flush()
+        recorder.tell("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+    link.barrier()
+
+
+def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str, Any]) -> list[str]:
+    covered = [*others, *training.optimizers, *gpu_generators(training.device), torch.default_generator]
+    covered += [each.generator for each in others if isinstance(each, GeneratorState)]
+    covered += [each for loader in others if type(loader) is PreparedLoader for each in loader.saved_objects()]
+    iterators = [name for loader in others if type(loader) is PreparedLoader for name in loader.unsaved()]
+    return [*training.unsaved.changed(covered, values), *iterators]
+
+
+def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
+    if names:
+        training.recorder.warn(
+            f"The checkpoint does not include {abbreviate_names(names)}. This state changed during training, and a "
+            "resumed run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore "
+            "it from the result of run.load(). Random generators and non-module objects with a state_dict can be "
+            "passed to run.prepare instead.",
+            about="unsaved",
+        )
+
+
+def newest(training: Training, root: Path) -> Path | None:
+    """Return the path of the latest intact checkpoint, as found by worker 0, or None if there are no checkpoints.
+
+    Raises CheckpointError if checkpoints exist but all of them are damaged.
+    """
+    found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
+    path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
+    if skipped and path is None:
+        raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")
+    for why in skipped:
+        training.recorder.warn(f"Skipped a checkpoint that cannot be loaded: {why}")
+    return Path(path) if path else None
+
+
+def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, Any]:
+    """Load a checkpoint, and return the extra values that the script passed to ``run.save``.
+
+    The checkpoint may have been saved with a different pattern or number of workers.
+    """
+    link, config, recorder = training.link, training.config, training.recorder
+    manifest = checkpoint.read_manifest(path)
+    before, now = saving_pattern(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
+    lost = {kept.kind: kept.otherwise for kept in dropped_state(before, manifest.world, now, link.world)}
+    alike = manifest.world == link.world
+    parts = checkpoint.load(path, only=(COMMON_PART, part_of(link.rank)) if alike and not lost else None).parts
+    first, own = parts[COMMON_PART], parts[part_of(link.rank if alike else 0)]
+    others = stateful(training, prepared)
+    check_fits(path, first, training, others)
+    training.model.load_state_dict(place_extra_state(training.model, first["model"], training.device))
+    for k, optimizer in enumerate(training.optimizers):
+        if INNER in lost:
+            state = mean_state([part["optimizers"][k] for part in parts.values()])
+        else:
+            state = own.get("optimizers", first["optimizers"])[k]
+        load_optimizer_state_by_name(optimizer, training.params, state)
+    for name, each in others.items():
+        state = (first if lost else own)["others"][name]
+        is_on_cpu = type(each) is PreparedLoader  # its tensors are generator states
+        each.load_state_dict(state if is_on_cpu else place_like(state, each.state_dict(), training.device))
+    accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
+    names = [name for name in training.params if any(name in each for each in accumulated)]
+    training.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
+    training.has_unapplied_gradients = bool(names) and len(training.optimizers) == 1
+    training.lockstep.steps = recorder.step = manifest.step
+    kept = {
+        n: dict(part)
+        for n, part in drop_extra_state(
+            {**parts, COMMON_PART: first | {"optimizer": {}}}, lost.keys() - {INNER}
+        ).items()
+    }
+    del kept[COMMON_PART]["optimizer"]
+    training.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
+    training.after_checkpoint()
+    set_state(own["random"]["state"], gpu_generators(training.device))
+    training.has_own_rng = own["random"]["apart"] if alike else link.rank == 0
+    recorder.begin()
+    recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
+    if link.rank == 0:
+        say("; ".join([f"Resuming from step {manifest.step}", *filter(None, lost.values())]) + ".")
+    warn_of_unsaved(training, first.get("unsaved", ()))
+    return dict(own["values"])
+
+
+def check_fits(path: Path, first: Mapping[str, Any], training: Training, others: Mapping[str, Any]) -> None:
+    if "optimizers" not in first:
+        raise CheckpointError(
+            f"{path} is the checkpoint of a task, not a script. Resume it with `weft resume`, or export its model "
+            "with `weft export`."
+        )
+    shapes = {name: each for name, each in first["model"].items() if name in training.params}
+    if differs := checkpoint.describe_differences(shapes, training.params, "the checkpoint", "the script's model"):
+        raise CheckpointError(
+            f"{path} is for a different model: {differs}. Run the script with the original model, or choose another "
+            "--run-dir."
+        )
+    if (saved := len(first["optimizers"])) != len(training.optimizers):
+        raise CheckpointError(
+            f"{path} was saved with {saved} optimizer{'s' * (saved != 1)}, but the script has "
+            f"{len(training.optimizers)}. {LOAD_LAST}"
+        )
+    if first["others"].keys() != others.keys():
+        in_checkpoint, in_script = (", ".join(sorted(names)) or "nothing" for names in (first["others"], others))
+        raise CheckpointError(
+            f"Besides the model and optimizers, {path} holds {in_checkpoint}, but the script has {in_script}. "
+            f"{LOAD_LAST}"
+        )

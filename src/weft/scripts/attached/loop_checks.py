@@ -1,0 +1,224 @@
+"""Inexpensive checks for common mistakes in a script's loop, which run whenever there are several workers.
+
+For a more thorough check, use ``weft launch --check-equivalence``.
+"""
+
+from __future__ import annotations
+
+import gc
+import traceback
+import weakref
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from weft.errors import Incompatible
+from weft.patterns.training.running_buffers import saved_buffers
+from weft.scripts.attached.local_batches import LocalBatch
+from weft.scripts.attached.lockstep import Call, Lockstep
+from weft.scripts.attached.loss_check import loss_warning
+from weft.scripts.checksums import are_close, checksum, checksum_of_samples
+from weft.scripts.script_model import parameters_of
+from weft.scripts.spec import say
+
+CHECKED_LOSSES = 8
+MAX_PENDING = 64  # batches
+MIXED_WEIGHTS = (
+    "This loss may depend on another batch than the one fetched last, and the workers' parts of these batches differ "
+    "in size. Weft applies one weight per backward pass, so the gradient can differ from that of a single process. "
+    "If the script fetches batches ahead, call run.weigh(len(batch)) before backward. If one loss combines several "
+    "batches, use batch sizes that are multiples of the number of workers, and drop_last=True."
+)
+
+
+class LossChecks:
+    """Warns if a loss combines batches with different weights, or uses a different reduction than Weft assumes."""
+
+    def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
+        """Create the checks.
+
+        Pass ``is_verified=True`` if the script has passed the equivalence check. The loss reduction is then not
+        checked.
+        """
+        self.world, self.sums, self.warn = world, sums, warn
+        self._losses_left = 0 if is_verified else CHECKED_LOSSES
+        self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
+        self._newest: dict[int, LocalBatch] = {}  # the latest batch of each loader since the last backward pass
+        self._has_fetched = False
+        self._weights = set[Hashable]()  # weights of the batches that the next backward pass may depend on
+        self._closure_weights = set[Hashable]()
+        self._examples = 0
+
+    def on_batch(self, share: LocalBatch, source: int) -> None:
+        self._newest.pop(source, None)
+        self._newest[source] = share
+        self._pending.append(share)
+        self._has_fetched = True
+        self._examples = share.stop - share.start
+
+    def forget_batches(self) -> None:
+        """Forget batches that were fetched without training, as in ``next(iter(loader))``."""
+        self._pending.clear()
+        self._newest.clear()
+        self._weights.clear()
+
+    def on_evaluation(self) -> None:
+        """Stop treating the latest batch as a training batch, because the model was called with gradients disabled."""
+        if self._has_fetched and self._pending and self._newest:
+            self._pending.pop()
+            self._newest.popitem()
+        self._has_fetched = False
+
+    def on_forward(self, share: LocalBatch | None) -> None:
+        """Record which batches a forward pass may have used.
+
+        ``share`` is the local batch that the input is tagged with. If it is None, any pending batch may have been used.
+        """
+        self._weights |= {self._weight_of(each) for each in ([share] if share else self._pending)}
+        if self._has_fetched and self._pending:
+            self._pending.popleft()
+        self._has_fetched = False
+
+    def _weight_of(self, share: LocalBatch) -> Hashable:
+        """Return a key for comparing how batches are weighted. Batches with equal keys get the same gradient scale."""
+        if self.sums:
+            return share.copies
+        return share.total if share.copies == 1 and share.total % self.world else 0
+
+    def on_backward(self, loss: Tensor | None, is_weighed: bool) -> None:
+        if self._has_fetched:  # the script does not call the model itself, as in model.loss(batch)
+            self.on_forward(None)
+        if len(self._newest) > 1:
+            self._weights |= {*map(self._weight_of, self._newest.values())}
+        self._newest.clear()
+        if len(self._weights) > 1 and not is_weighed:
+            self.warn(MIXED_WEIGHTS)
+        self._closure_weights |= self._weights
+        self._weights.clear()
+        if self._losses_left and loss is not None:
+            self._losses_left -= 1
+            if text := loss_warning(loss, self.sums, is_weighed, self._examples):
+                self.warn(text)
+
+    def before_closure(self) -> None:
+        self._closure_weights.clear()
+
+    def after_closure(self) -> None:
+        if len(self._closure_weights) > 1:
+            self.warn(
+                "The optimizer's closure loops over several batches that are split across the workers in different "
+                "proportions, so the loss that it returns is only approximate. Add up the per-example losses in "
+                "`total`, and return run.sum(total) / len(dataset)."
+            )
+
+
+class UnpreparedSteps:
+    """Reports optimizer steps that happen before ``run.prepare``, because such steps are not distributed."""
+
+    #: Packages that own the training loop, by the class that users know.
+    TRAINERS: ClassVar = {
+        "transformers": "Trainer",
+        "lightning": "Trainer",
+        "pytorch_lightning": "Trainer",
+        "accelerate": "Accelerator",
+    }
+
+    def __init__(self, is_main: bool) -> None:
+        self.warns = is_main
+        self.handle = register_optimizer_step_pre_hook(torch.compiler.disable(self._before_step))
+
+    def _before_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
+        packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_stack(None)]
+        if package := next((each for each in reversed(packages) if each in self.TRAINERS), None):
+            raise Incompatible(
+                f"The script trains with the {self.TRAINERS[package]} of {package}. Weft cannot distribute its "
+                "loop, so every worker would train separately on the full dataset. Write the loop in the script and "
+                "call run.prepare (see docs/attach.md), or remove weft.attach() and start the script with torchrun."
+            )
+        if self.warns:
+            self.warns = False
+            say(
+                f"warning: {type(optimizer).__name__} steps before any run.prepare, so each worker trains alone on all "
+                "data. To distribute this loop, pass its model, optimizer and loader to run.prepare."
+            )
+
+
+class OtherOptimizers:
+    """Raises an error if an optimizer that was not prepared would make the workers' parameters diverge.
+
+    An optimizer for tensors outside the model is allowed in two cases: it is used for a single batch, as for an
+    adversarial perturbation, or its gradients are equal on all workers.
+    """
+
+    def __init__(self, lockstep: Lockstep) -> None:
+        self.lockstep = lockstep
+        self._batch_of = weakref.WeakKeyDictionary[Optimizer, int]()  # the batch in which each was first seen
+        self._has_searched = False
+
+    def on_batch(self) -> None:
+        if not self._has_searched:
+            self._has_searched = True
+            self._batch_of.update({each: -1 for each in gc.get_objects() if issubclass(type(each), Optimizer)})
+
+    def check(self, optimizer: Optimizer, prepared: Iterable[Tensor], batch: int | None) -> None:
+        """Raise Incompatible if this step of an unprepared ``optimizer`` is not allowed.
+
+        Args:
+            prepared: The parameters of the prepared model.
+            batch: The number of the local batch that produced the gradients, or None if no local batch did.
+        """
+        name, params = type(optimizer).__name__, parameters_of(optimizer)
+        if {*map(id, params)} & {*map(id, prepared)}:
+            raise Incompatible(
+                f"{name} updates the model but was not prepared. Write optimizer = run.prepare(optimizer)."
+            )
+        gradients = [p.grad.to_dense() for p in params if p.grad is not None]
+        if batch is None or not gradients or self._batch_of.setdefault(optimizer, batch) == batch:
+            return
+        signed = checksum_of_samples([*gradients, *(each.real.relu() for each in gradients)])
+        if not are_close(self.lockstep.agree(Call.SYNC, signed)):
+            raise Incompatible(
+                f"{name} trains {len(params)} tensor{'s' * (len(params) != 1)} that Weft does not synchronize, so "
+                "each worker would train its own copy on its local batch. The optimizer's first tensor has shape "
+                f"{tuple(params[0].shape)}. Pass all models and optimizers that train together to one call of "
+                "run.prepare, and put standalone parameters in a torch.nn.ParameterList. If the distributed training "
+                "is over, call run.finish() first."
+            )
+
+
+class BufferCheck:
+    """A check that warns once if buffers other than normalization statistics differ between workers."""
+
+    def __init__(self, model: nn.Module, warn: Callable[[str], None]) -> None:
+        statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
+        self.model, self.warn, saved = model, warn, saved_buffers(model)
+        self._initial = {
+            name: checksum(b) for name, b in model.named_buffers() if name in saved and id(b) not in statistics
+        }
+        self._changed: list[str] = []
+
+    def is_due(self, step: int) -> bool:
+        return bool(self._initial) and (step <= CHECKED_LOSSES or step & (step - 1) == 0)
+
+    def checksum(self, step: int) -> float:
+        """Return a checksum of the buffers' changes, for comparison across workers. Return 0 if no check is due."""
+        if not self.is_due(step):
+            return 0.0
+        now = {name: checksum(b) for name, b in self.model.named_buffers() if name in self._initial}
+        self._changed = [name for name, value in now.items() if value != self._initial[name]]
+        return checksum([now[name] - self._initial[name] for name in self._changed])
+
+    def compare(self, checksums: Sequence[float]) -> None:
+        if self._initial and not are_close(checksums):
+            self._initial = {}
+            self.warn(
+                f"The workers write different values to the model's buffers ({', '.join(self._changed[:5])}), and Weft "
+                "averages them. That is right for a running mean, but not for a queue, a sum or a maximum. Update such "
+                "a buffer from run.gather(...), so that all workers write the same values."
+            )

@@ -1,0 +1,92 @@
+"""Sets up distributed training for ``run.prepare``: checks the model, connects the workers and syncs the weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from weft.clusters.base import resolve
+from weft.comm.link import Link, all_gather_object
+from weft.errors import Incompatible
+from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
+from weft.scripts.attached.equivalence.trial import EquivalenceTrial
+from weft.scripts.attached.lockstep import Lockstep
+from weft.scripts.attached.training import Training
+from weft.scripts.connection import open_model_link
+from weft.scripts.recorder import Recorder
+from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.script_model import facts_of
+
+#: Imported lazily, because importing torch's FSDP takes a second.
+TRAININGS = {
+    "allreduce": "weft.scripts.attached.allreduce:AllReduceTraining",
+    "localsgd": "weft.scripts.attached.local_steps:LocalTraining",
+    "gossip": "weft.scripts.attached.local_steps:LocalTraining",
+    "sharded": "weft.scripts.attached.sharded:ShardedTraining",
+}
+
+
+def start_training(
+    modules: Sequence[nn.Module],
+    rendezvous: Rendezvous,
+    lockstep: Lockstep,
+    recorder: Recorder,
+    sums: bool,
+    trial: EquivalenceTrial | None,
+) -> Training:
+    config = recorder.config
+    model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+    if not any(p.requires_grad for p in model.parameters()):
+        raise Incompatible(
+            f"{type(modules[0]).__name__} has no trainable parameters. Pass the model that you train to run.prepare. "
+            "A frozen model does not need to be prepared."
+        )
+    facts = facts_of(model, config, rendezvous.hosts)
+    is_verified = rendezvous.process.spec is not None and rendezvous.process.spec.is_verified
+    if trial is not None:
+        trial.on_prepared(model)
+    if config.workers == 1:
+        return Training(lockstep, recorder, facts, model, modules, sums, trial, is_verified)
+    check_same_models(model, lockstep.link)
+    splits = config.pattern == "sharded"
+    link = open_model_link(rendezvous, config, facts, next(model.parameters()).device)
+    link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
+    lockstep.link.close()
+    lockstep.use(link)
+    for text in (
+        max_norm_warning(model, "the script", link.world),
+        sync_batch_norm_warning(model, "the script", link.world, splits),
+    ):
+        if text:
+            recorder.warn(text)
+    training: Training = resolve(TRAININGS[config.pattern])(
+        lockstep, recorder, facts, model, modules, sums, trial, is_verified
+    )
+    return training
+
+
+def check_same_models(model: nn.Module, link: Link) -> None:
+    """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
+    own = {
+        name: (
+            f"{'a trainable' if each.requires_grad else 'a non-trainable'} {each.dtype} {each.device.type} tensor of "
+            f"shape {tuple(each.shape)}"
+        )
+        for name, each in (*model.named_parameters(), *model.named_buffers())
+    }
+    device = next(model.parameters()).device
+    gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else link.rank
+    models, gpus = zip(*all_gather_object(link, [own, gpu]), strict=True)
+    for rank, theirs in enumerate(models):
+        if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
+            raise Incompatible(
+                f"The workers built different models. On rank 0, {name} is {models[0].get(name, 'absent')}. On rank "
+                f"{rank}, it is {theirs.get(name, 'absent')}. Build the same model on every worker."
+            )
+    if len({*gpus}) < link.world:
+        raise Incompatible(
+            "Several workers have their model on the same GPU. Write model.to(run.device), and start one worker per "
+            "GPU."
+        )

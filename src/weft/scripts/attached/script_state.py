@@ -1,0 +1,258 @@
+"""Finds and restores the state that a script keeps in its samplers, random generators and variables."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from types import FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader, Dataset
+
+from weft.patterns.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
+from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.scripts.checksums import checksum_of_samples
+from weft.scripts.hints import is_script_file
+
+Keys = tuple[Any, ...]  # the attribute names and item keys that lead from an object to a value inside it
+
+SCALARS = (type(None), bool, int, float, str, np.bool_, np.integer, np.floating)
+FOUND_ANYWAY = (Optimizer, LRScheduler, torch.amp.GradScaler)  # checkpoints include these automatically
+#: Searches go this deep, and skip longer containers, which hold data.
+MAX_DEPTH, MAX_ITEMS = 4, 1000
+
+
+def script_frames() -> Iterator[FrameType]:
+    """Yield the frames of the current stack that belong to the script, innermost first."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_script_file(frame.f_code.co_filename):
+            yield frame
+        frame = frame.f_back
+
+
+def search(root: Any, is_leaf: Callable[[Any], bool], depth: int = MAX_DEPTH) -> Iterator[tuple[Keys, Any]]:
+    """Search ``root`` breadth-first, and yield ``(path, value)`` for each nested value that satisfies ``is_leaf``."""
+    queue, seen = deque[tuple[Keys, Any]]([((), root)]), {id(root)}
+    while queue:
+        keys, value = queue.popleft()
+        try:
+            is_found = bool(keys) and is_leaf(value)
+            is_opened = not is_found and len(keys) < depth and _is_searched(value)
+            parts = list(children_of(value).items()) if is_opened else []
+        except Exception:  # the script may hold any object, such as a dead proxy, and that must not end the run
+            continue
+        if is_found:
+            yield keys, value
+        for key, part in parts:
+            if id(part) not in seen or issubclass(type(part), SCALARS):
+                seen.add(id(part))
+                queue.append(((*keys, key), part))
+
+
+def _is_searched(value: Any) -> bool:
+    if issubclass(type(value), (*MAPPINGS, *SEQUENCES)):
+        return len(value) <= MAX_ITEMS
+    opaque = (*SCALARS, Tensor, np.ndarray, Optimizer, Path, type, ModuleType, FunctionType, MethodType)
+    return not issubclass(type(value), opaque) and not type(value).__module__.startswith(("weft.", "logging"))
+
+
+def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
+    """Search the script's variables, and return the values that satisfy ``is_leaf``, keyed by dotted name.
+
+    Datasets and DataLoaders are not searched.
+    """
+    variables: dict[str, Any] = {}
+    for frame in script_frames():
+        variables = frame.f_globals | dict(frame.f_locals) | variables
+    variables = {name: value for name, value in variables.items() if not name.startswith("__")}
+    found = search(
+        SimpleNamespace(**variables), lambda value: isinstance(value, Dataset | DataLoader) or is_leaf(value)
+    )
+    return {".".join(map(str, keys)): value for keys, value in found if not isinstance(value, Dataset | DataLoader)}
+
+
+def is_generator(value: Any) -> bool:
+    return isinstance(value, GENERATORS) and type(value).__name__ != "SystemRandom"
+
+
+def script_generators() -> list[Any]:
+    """Return the random generators among the script's variables and the globals of its own modules."""
+    modules = [vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType]
+    own = [names for names in modules if is_script_file(names.get("__file__") or "<frozen ")]
+    of_modules = [value for names in own for value in list(names.values()) if issubclass(type(value), GENERATORS)]
+    return list(dict.fromkeys(filter(is_generator, [*script_variables(is_generator).values(), *of_modules])))
+
+
+class SamplerState:
+    """Tracks changes to the attributes of a loader's samplers, so that checkpoints can save and restore them."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.loader = loader
+        self.batch_sampler: Any = loader.batch_sampler
+        self._initial = self._snapshot()
+        self.loaded: list[tuple[Keys, Any]] = []  # the changes in the checkpoint that the run resumed from
+
+    def _is_leaf(self, value: Any) -> bool:
+        if isinstance(value, list | deque | set):
+            return all(map(_is_plain, value))
+        return isinstance(value, (*SCALARS, Tensor, np.ndarray)) or is_generator(value)
+
+    def _snapshot(self) -> dict[Keys, Any]:
+        def is_data(value: Any) -> bool:
+            return value is self.loader.dataset or isinstance(value, Dataset | nn.Module)
+
+        found = search([self.batch_sampler], lambda value: is_data(value) or self._is_leaf(value), MAX_DEPTH + 2)
+        return {
+            tuple(map(plain, keys)): _saved(value)
+            for keys, value in found
+            if not is_data(value) and all(isinstance(key, SCALARS) for key in keys)
+        }
+
+    def changes(self) -> list[tuple[Keys, Any]]:
+        """Return ``(path, value)`` for each sampler attribute that has changed since the loader was prepared."""
+        now = self._snapshot()
+        return [(keys, value) for keys, value in now.items() if not is_same(value, self._initial.get(keys, ...))]
+
+    def restore(self, changes: list[tuple[Keys, Any]]) -> None:
+        """Restore the samplers from an earlier result of ``changes()``."""
+        reverted = {keys: self._initial[keys] for keys, _ in self.changes() if keys in self._initial}
+        for keys, value in (reverted | dict(changes)).items():
+            holder: Any = [self.batch_sampler]
+            for key in keys[:-1]:
+                holder = children_of(holder).get(key)
+            if holder is not None:
+                _restore(holder, keys[-1], value)
+
+
+def _is_plain(value: Any) -> bool:
+    return all(map(_is_plain, value)) if type(value) in (list, tuple) else isinstance(value, SCALARS)
+
+
+def plain(value: Any) -> Any:
+    """Convert NumPy scalars to Python scalars, including those nested in lists and tuples."""
+    if type(value) in (list, tuple):
+        return type(value)(map(plain, value))
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _saved(value: Any) -> Any:
+    if is_generator(value):
+        return {"generator": generator_state(value)}
+    if isinstance(value, np.ndarray):
+        return {"array": torch.tensor(value.copy())} if value.dtype.kind in "biuf" else None
+    if isinstance(value, list | deque | set):
+        return [plain(each) for each in value]
+    return value.detach().clone() if isinstance(value, Tensor) else plain(value)
+
+
+def _restore(holder: Any, key: Any, saved: Any) -> None:
+    """Set the attribute or item ``key`` of ``holder`` to its ``saved`` value.
+
+    The existing object is updated in place if possible, because the script may hold a reference to it.
+    """
+    value: Any = children_of(holder).get(key)
+    if isinstance(saved, dict) and "generator" in saved:
+        if is_generator(value):  # otherwise the sampler creates it on first use
+            set_generator_state(value, saved["generator"])
+        return
+    if isinstance(saved, dict):
+        saved = saved["array"].numpy()
+    if isinstance(saved, Tensor | np.ndarray):
+        if type(value) is type(saved) and value.shape == saved.shape:
+            cast(Any, value)[...] = saved
+            return
+        saved = saved.clone() if isinstance(saved, Tensor) else saved.copy()
+    if isinstance(saved, list) and isinstance(value, list | deque | set):
+        value.clear()
+        value.update(saved) if isinstance(value, set) else value.extend(plain(saved))
+    elif isinstance(holder, list):
+        holder[key : key + 1] = [saved]
+    elif not isinstance(holder, SEQUENCES):
+        set_child(holder, key, plain(saved))
+
+
+def is_same(first: Any, second: Any) -> bool:
+    """Return True if two saved attribute values have the same type and contents."""
+    if type(first) is not type(second):
+        return False
+    if isinstance(first, Tensor):
+        return torch.equal(first, second)
+    if isinstance(first, dict):
+        return first.keys() == second.keys() and all(is_same(first[key], second[key]) for key in first)
+    return bool(first == second)
+
+
+class UnsavedState:
+    """A detector of variables that change during training but are not checkpointed, such as an EMA of the model."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self._layouts = [
+            [tensor.shape for tensor in tensors]
+            for tensors in (model.parameters(), (p for p in model.parameters() if p.requires_grad))
+        ]
+        self._first_seen: dict[int | str, str] = {}  # fingerprints, by the id of a value and by its name
+
+    def _is_state(self, value: Any) -> bool:
+        if isinstance(value, dict | list) and 0 < len(value) <= MAX_ITEMS:  # a copy of the weights
+            tensors = list(children_of(value).values())
+            if not all(isinstance(each, Tensor) for each in tensors):
+                return False
+            shapes = [each.shape for each in tensors]
+            return shapes in self._layouts or (isinstance(value, dict) and self._has_parameter_names(value))
+        return is_generator(value) or (hasattr(type(value), "state_dict") and not isinstance(value, FOUND_ANYWAY))
+
+    def _has_parameter_names(self, value: Mapping[Any, Any]) -> bool:
+        return all(name in value for name, p in self.model.named_parameters() if p.requires_grad)
+
+    def remember(self) -> None:
+        """Record the variables' values at the start of training."""
+        self.changed([], {})
+
+    def changed(self, covered: list[Any], values: Mapping[str, Any]) -> list[str]:
+        """Return the names of the variables that have changed since they were first seen, but are not checkpointed.
+
+        Args:
+            covered: The objects that the checkpoint already includes.
+            values: The values that the script passed to ``run.save``. A variable whose state is among them counts as
+                saved.
+        """
+        known = {id(each) for each in (*covered, *self.model.parameters(), *self.model.buffers())}
+        saved = [leaf for leaf in tree_leaves(dict(values)) if type(leaf) in (Tensor, nn.Parameter)]
+        pointers = {leaf.data_ptr() for leaf in (*saved, *self.model.parameters()) if leaf.layout is torch.strided}
+        changed = []
+        for name, value in script_variables(self._is_state).items():
+            if id(value) in known or name.rpartition(".")[2] in values:
+                continue
+            if (now := self._fingerprint(value, known, pointers)) is None:
+                continue
+            if self._first_seen.setdefault(name, self._first_seen.setdefault(id(value), now)) != now:
+                changed.append(name)
+        return changed
+
+    @staticmethod
+    def _fingerprint(value: Any, known: set[int], pointers: set[int]) -> str | None:
+        """Return a fingerprint for detecting changes to ``value``, or None if its tensors are saved anyway.
+
+        This does not call ``state_dict()``, which may be a collective operation.
+        """
+        if is_generator(value):
+            return generator_state(value)
+        if isinstance(value, nn.Module):
+            parts: list[Any] = [*value.parameters(), *value.buffers()]
+        else:
+            parts = [part for _, part in search(value, lambda part: isinstance(part, Tensor | int | float))]
+        tensors = [each for each in parts if type(each) in (Tensor, nn.Parameter) and id(each) not in known]
+        tensors = [each for each in tensors if each.layout is torch.strided and not each.is_meta]
+        if any(each.data_ptr() in pointers for each in tensors):
+            return None
+        return repr([checksum_of_samples(tensors), *(each for each in parts if isinstance(each, int | float))])

@@ -1,0 +1,1 @@
+"""The launcher's side of `weft launch`. It does not import torch."""

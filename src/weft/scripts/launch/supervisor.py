@@ -1,0 +1,204 @@
+"""Supervises the processes of a script, and restarts them if the user has asked for that."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import itertools
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from weft.clusters.agents.session import AgentSession, LocalSession
+from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
+from weft.clusters.fork_server_client import ForkServerClient
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.process_monitor import Polled, ProcessMonitor
+from weft.clusters.ssh import SshSession
+from weft.config import Config, TaskRef
+from weft.driver.supervision.failures import FailedAttempt, failed_attempt, log_failure
+from weft.errors import CommError, Interrupted, MemberFailed, Mismatch, WeftError, from_wire
+from weft.report.exporters import Observer, SilentObserver
+from weft.resilience.failure_policy import decide
+from weft.scripts.isolation import collect_outputs
+from weft.scripts.script_log import ScriptLog
+from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
+from weft.storage.run_folder import RunFolder
+from weft.utils.shell_commands import as_argument
+
+logger = logging.getLogger(__name__)
+
+RETURN_S = 60.0  # how long a restart waits for a lost host
+TAIL_BYTES = 3000
+
+
+class OutputSinks(NamedTuple):
+    """The receivers of a script's events and output. ``show`` prints worker 0's output, or is None to hide it."""
+
+    observer: Observer = SilentObserver()
+    show: Callable[[Printed], None] | None = None
+    streams: Streams = Streams(is_merged=True)
+
+
+@contextlib.contextmanager
+def open_session(spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False) -> Iterator[AgentSession]:
+    """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
+    with SshSession(None) if hosts else LocalSession(ForkServerClient(None, shares_stdin=shares_stdin)) as session:
+        if hosts:
+            session.shares_stdin = shares_stdin
+            deadline_s = spec.request.deadline_s or DEADLINE_S
+            task = TaskRef(name="script", target=spec.target)
+            session.join({}, Config(task=task, pattern="", hosts=hosts, deadline_s=min(deadline_s, RETURN_S)))
+        yield session
+
+
+class ScriptAttempt:
+    """One start of a script's processes.
+
+    Attributes:
+        notes: The messages of the workers other than errors, merged.
+    """
+
+    def __init__(
+        self, spec: ScriptSpec, session: AgentSession, log: ScriptLog, sinks: OutputSinks, interrupts: Interrupts
+    ) -> None:
+        payload = {"script": msgspec.to_builtins(spec), "target": spec.target}
+        payload["config"] = {"task": {"target": spec.target}}
+        members = [
+            MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=sinks.streams)
+            for rank in range(spec.workers)
+        ]
+        self.monitor = ProcessMonitor(
+            session,
+            members,
+            self.handle,
+            interrupts=interrupts,
+            deadline_s=spec.request.deadline_s or DEADLINE_S,
+            # Without --restarts, a user may suspend a worker and continue it, as under torchrun. Trials are unattended.
+            kills_frozen=bool(spec.restarts or spec.outputs or spec.trial),
+        )
+        self.log = log
+        self.sinks = sinks
+        self.notes: dict[str, Any] = {}
+        self._decoders = defaultdict[tuple[int, int], Any](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
+
+    def supervise(self) -> FailedAttempt | None:
+        # The workers open their own links, and use this group only to reach the launcher's store.
+        group = LinkSpec("none", world=len(self.monitor.members), deadline_s=self.monitor.deadline_s)
+        self.monitor.run([group])
+        return failed_attempt(self.monitor)
+
+    def handle(self, event: object) -> None:
+        match event:
+            case Printed(rank, stream, output):
+                self.log.on_output(rank, self._decoders[rank, stream].decode(output))
+                if rank == 0 and self.sinks.show is not None:
+                    self.sinks.show(event)
+            case Message(rank, {"error": error}):  # sent at once, because the script's shutdown may be slow
+                self.monitor.record_exit(Exited(rank, code=1, error=error), "worker")
+            case Message(_, {"is_over": _}):
+                self.monitor.kill("the trial has used up its budget")
+            case Message(_, data):
+                self.log.on_message(data)
+                self.notes |= data
+            case Polled():
+                self.log.on_idle()
+
+
+def supervise_script(
+    spec: ScriptSpec, folder: RunFolder, session: AgentSession, sinks: OutputSinks, interrupts: Interrupts
+) -> tuple[ScriptLog, dict[str, Any]]:
+    """Run a script to its end in a locked folder. Return its log, and the workers' notes.
+
+    Raises:
+        MemberFailed: If a worker fails. A ``WeftError`` from a worker is raised again with its own type instead.
+        Interrupted: If the user stops the script.
+    """
+    folder.logs.mkdir(exist_ok=True)  # copies of a run folder often lack it
+    log = ScriptLog(folder, sinks.observer)
+    was_training = interrupts.training
+    interrupts.training = True
+    try:
+        notes = run_attempts(spec, folder, session, log, sinks, interrupts)
+    except BaseException as error:
+        log.close(error)
+        raise
+    finally:
+        interrupts.training = was_training
+        if spec.outputs:
+            collect_outputs(Path(spec.outputs))
+    log.close(None)
+    return log, notes
+
+
+def run_attempts(
+    spec: ScriptSpec,
+    folder: RunFolder,
+    session: AgentSession,
+    log: ScriptLog,
+    sinks: OutputSinks,
+    interrupts: Interrupts,
+) -> dict[str, Any]:
+    for restart in itertools.count():
+        until_s = time.monotonic() + RETURN_S
+        while session.capacity < spec.workers and time.monotonic() < until_s and not interrupts.count:
+            session.poll(0.1)
+        for text in session.place(spec.workers)[1]:
+            log.tell("warning", text=text)
+        placed = {"folder": str(folder.path), "hosts": [list(ranks) for ranks in session.hosts], "restart": restart}
+        attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, sinks, interrupts)
+        failed = attempt.supervise()
+        if interrupts.count:
+            where = f"launch again with --run-dir {as_argument(log.folder.path)}"
+            raise Interrupted(
+                "Stopped." + f" To resume from the last run.save(), {where}" * ("prepared" in attempt.notes)
+            )
+        if failed is None:
+            break
+        log_failure(failed, log.folder, log)
+        decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
+        logger.debug("After the failure of worker %d: %s", failed.culprit.member, decision)
+        if decision.action == "end":
+            raise error_of(failed, attempt, log.folder, decision.reason)
+        say(f"Restart {restart + 1} of {spec.restarts}, after the failure of {decision.reason}")
+        log.hold_back()
+    return attempt.notes
+
+
+def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, reason: str) -> WeftError:
+    """Return the error that ends the run. ``reason`` explains why the script is not restarted, and may be empty."""
+    first = failed.culprit
+    hang = failed.hang
+    rank = first.member
+    cause = first.cause
+    shown = first.traceback
+    if (wire := attempt.monitor.exits[rank].error) is not None:
+        error = from_wire(wire)
+        if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
+            return error  # one of Weft's own errors, which needs no traceback
+    elif not first.kind:
+        cause = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}"
+        shown = tail(folder, rank)
+        if attempt.sinks.show is None and not first.signal and shown.strip():
+            cause += f": {shown.strip().splitlines()[-1]}"
+    lines = [f"Worker {rank}{first.where} failed: {cause}", *[f"Not restarted: {reason}."] * bool(reason)]
+    is_seen = rank == 0 and attempt.sinks.show is not None
+    return MemberFailed(
+        "\n".join(lines),
+        member=rank,
+        cause=cause,
+        traceback="" if is_seen or first.is_secondary else shown,
+        page="" if hang is None else hang.page(),
+    )
+
+
+def tail(folder: RunFolder, rank: int) -> str:
+    with contextlib.suppress(OSError), (folder.logs / f"worker-{rank}.log").open("rb") as file:
+        file.seek(max(0, file.seek(0, 2) - TAIL_BYTES))
+        return file.read().decode(errors="replace")
+    return ""

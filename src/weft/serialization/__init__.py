@@ -1,1 +1,0 @@
-"""Decoding of stored data that may be damaged or untrusted."""

@@ -1,0 +1,1 @@
+"""Files: the run folder, atomic writes, and JSON decoding with bounded depth."""

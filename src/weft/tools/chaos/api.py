@@ -1,0 +1,165 @@
+"""The entry point ``weft.chaos``, which trains the twin and the disturbed run and compares them."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from weft.clusters import PRELOAD
+from weft.clusters.base import Session
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.local import Local
+from weft.config import CHAOS_SETTINGS, Config
+from weft.driver import make_config, start
+from weft.driver.launch import new_name
+from weft.driver.planning.prepare import prepare
+from weft.driver.unknown_arguments import explains_unknown_arguments
+from weft.errors import ConfigError, Interrupted, UnknownName, WeftError
+from weft.patterns import registry
+from weft.patterns.base import Pattern
+from weft.report.exporters import SilentObserver
+from weft.storage.run_folder import RunFolder
+from weft.tools.chaos.injector import SIGNALS, Injector, Stopwatch, make_schedule
+from weft.tools.chaos.results import ChaosResult, Guarantee
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+TWIN, DISTURBED = "twin", "disturbed"
+HANG_MARGIN_S = 10.0
+
+
+@explains_unknown_arguments
+def chaos(
+    task: Task | str,
+    pattern: Pattern | str = "allreduce",
+    *,
+    faults: str | Sequence[str] = "kill,freeze",
+    count: int = 3,
+    task_options: Mapping[str, Any] | None = None,
+    pattern_options: Mapping[str, Any] | None = None,
+    workers: int | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    batch: int | None = None,
+    seed: int = 0,
+    dtype: str = "auto",
+    device: str = "auto",
+    partition: str = "shuffle",
+    threads: int = 1,
+    deadline_s: float = 60.0,
+    link: str = "auto",
+    collective: str = "auto",
+    save_every: int | Literal["auto"] | None = None,
+    eval_every: int = 0,
+    keep_best: str = "",
+    stop_early: str = "",
+    min_workers: int = 1,
+    run_dir: str | Path | None = None,
+    on_progress: Callable[[str, float], None] = lambda run, part: None,
+) -> ChaosResult:
+    """Train a task twice, kill or freeze processes of the second run, and check the pattern's guarantee.
+
+    This is the Python equivalent of `weft chaos`. Arguments that are not listed here are those of ``weft.run``.
+
+    Args:
+        faults: The kinds of faults, as a list or separated by commas: "kill" (SIGKILL) and "freeze" (SIGSTOP).
+        count: The number of faults.
+        workers: The number of workers. Defaults to 2.
+        seed: The seed of both runs and of the fault schedule.
+        run_dir: The folder for the two run folders, twin/ and disturbed/. Defaults to a new folder in runs/.
+        on_progress: Called with "twin" or "disturbed" and the fraction of that run that is done.
+
+    Returns:
+        The measurements and the verdict. A broken guarantee raises no error, so check ``passed``.
+
+    Raises:
+        ConfigError: If an argument is invalid.
+        MemberFailed: If the undisturbed twin fails.
+        Interrupted: If the user stops the test.
+
+    Example:
+        >>> result = weft.chaos("digits", "localsgd", faults="kill", count=2)
+        >>> assert result.passed, result.verdict
+    """
+    settings = {name: value for name, value in locals().items() if name in CHAOS_SETTINGS}
+    settings["workers"] = 2 if workers is None else workers
+    kinds = [kind.strip() for kind in faults.split(",")] if isinstance(faults, str) else list(faults)
+    for kind in kinds or [""]:
+        if not isinstance(kind, str) or kind not in SIGNALS:
+            raise UnknownName.of("fault", str(kind), SIGNALS)
+    if not isinstance(count, int) or count < 1:
+        raise ConfigError(f"count={count!r} is invalid. Use an integer of 1 or more.")
+    config = make_config(task, pattern, Local(), task_options or {}, pattern_options or {}, **settings)
+    folder = Path("runs", f"chaos-{new_name(config, '')}") if run_dir is None else Path(run_dir)
+    disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
+    if RunFolder.holds_run(disturbed.path):
+        raise ConfigError(f"{str(folder)!r} already contains a chaos test. Choose another --run-dir.")
+
+    session = Local().open(PRELOAD)
+    with session:
+        clock = Stopwatch(partial(on_progress, TWIN))
+        twin = start(config, session, clock, folder / TWIN, interrupts)
+        # The stored config has the choices that depend on timing, such as a pipeline's schedule.
+        config = msgspec.structs.replace(RunFolder.open(twin.run_dir).config(), task=config.task)
+        schedule = make_schedule(kinds, count, seed, twin.steps)
+        timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
+        step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
+        injector = Injector(schedule, session.pid, disturbed.events, step_s, timeout_s, say)
+        run, failure = None, ""
+        try:
+            run = start(config, session, injector, disturbed.path, interrupts)
+        except WeftError as error:
+            if isinstance(error, Interrupted) or interrupts.count or not injector.records:
+                raise
+            failure = error.message
+        guarantee = guarantee_of(config, session, is_resized=injector.is_resized and run is not None)
+
+    from weft.finished_run.difference import diff_runs  # it imports torch
+    from weft.report.html import write_report
+
+    landed = sum(fault.step < twin.steps and (fault.detect_s is not None or not run) for fault in injector.records)
+    if run and landed < count:
+        injector.warnings.append(f"Only {landed} of {count} faults landed before training ended. Use a longer run.")
+    if run and not injector.restored_step and any(fault.steps_repeated for fault in injector.records):
+        injector.warnings.append("Every restart began at step 0, so no saved state was tested. Use a longer run.")
+    metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
+    result = ChaosResult(
+        faults=injector.records,
+        landed=landed,
+        guarantee=guarantee,
+        metric=metric,
+        twin_value=twin.as_json()[metric],
+        failure=failure,
+        warnings=injector.warnings,
+        run_dir=str(disturbed.path),
+        twin_dir=twin.run_dir,
+        report=str(write_report(disturbed.path)),
+    )
+    if run is None:
+        return result
+    return dataclasses.replace(
+        result,
+        goodput=clock.training_s / injector.training_s if injector.training_s else math.nan,
+        difference=diff_runs(twin.run_dir, run.run_dir).max_abs,
+        value=run.as_json().get(metric, math.nan),
+    )
+
+
+def guarantee_of(config: Config, session: Session, is_resized: bool) -> Guarantee:
+    """Return how close to its twin a run must end. ``is_resized`` is True if its world size changed."""
+    if not registry.build(config.pattern, config.pattern_options).recovery.is_reproducible:
+        return "metric"
+    if not is_resized:
+        return "exact"
+    prepared = prepare(config, session, SilentObserver(), None)
+    pattern, facts = prepared.pattern, prepared.facts
+    # BatchNorm's statistics depend on the size of the local batches.
+    is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)
+    return "rounding" if is_equivalent and all(p.dtype == "float64" for p in facts.params if p.trainable) else "metric"

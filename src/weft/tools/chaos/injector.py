@@ -1,0 +1,163 @@
+"""Observers that time a run, send signals to its processes on a seeded schedule, and measure each recovery."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import random
+import signal
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from weft.errors import MemberFailed
+from weft.events import Event, EventLog
+from weft.plan import Plan
+from weft.report.formatting import format_members
+from weft.report.progress import ProgressObserver
+from weft.tools.chaos.results import FaultRecord
+
+SIGNALS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
+SPAN = 0.75  # the part of the run that faults are spread over; the rest is a margin, so that the last one lands
+IN_RESTART = 0.25  # the probability that a fault hits the restart after the previous one
+IDLE_S = 0.1  # the longest time between two calls of on_idle
+
+
+class PlannedFault(NamedTuple):
+    kind: str
+    step: float  # at which it is due
+    pick: float  # in [0, 1); selects the victim among the running processes
+    in_restart: bool  # it is due earlier, as soon as a process replaces the previous victim
+
+
+def make_schedule(kinds: Sequence[str], count: int, seed: int, steps: int) -> list[PlannedFault]:
+    """Return ``count`` faults, one in each of as many equal parts of ``SPAN``. All kinds are used equally often."""
+    rng, width = random.Random(seed), SPAN * steps / count
+    order = rng.sample(kinds, len(kinds))
+    return [
+        PlannedFault(order[k % len(order)], width * (k + rng.random()), rng.random(), rng.random() < IN_RESTART)
+        for k in range(count)
+    ]
+
+
+class Stopwatch(ProgressObserver):
+    """An observer that measures a run's training time, from its first reported step to its last."""
+
+    first_at = last_at = 0.0
+
+    def on_plan(self, plan: Plan) -> None:
+        super().on_plan(plan)
+        self.metric_goals = plan.metric_goals
+
+    @property
+    def training_s(self) -> float:
+        return self.last_at - self.first_at
+
+    def on_event(self, event: Event) -> None:
+        super().on_event(event)
+        if event.kind == "ticks":
+            self.first_at, self.last_at = self.first_at or event.time, event.time
+
+
+class Injector(Stopwatch):
+    """An observer that carries out a schedule of faults. Each fault waits until the previous one has been detected.
+
+    Args:
+        parent: The PID of the run's fork server. Only its children are signaled.
+        events: The run's event log, to which each fault is appended.
+        step_s: The twin's time per step. It places a fault between two progress reports.
+        timeout_s: The time without progress after which the run counts as hung.
+    """
+
+    def __init__(
+        self,
+        schedule: Sequence[PlannedFault],
+        parent: int,
+        events: Path,
+        step_s: float,
+        timeout_s: float,
+        say: Callable[[float], None],
+    ) -> None:
+        super().__init__(say)
+        self.parent, self.events, self.step_s, self.timeout_s = parent, events, step_s, timeout_s
+        self.pending, self.records = list(schedule), list[FaultRecord]()
+        self.step = self.restored_step = 0  # the latest reported step, and the latest one that a restart loaded
+        self.is_resized = False
+        self._running: dict[int, tuple[Event, psutil.Process]] = {}  # by member, with its "started" event
+        self._reported_at = math.inf  # when self.step was reported; infinite while training is interrupted
+        self._sent: PlannedFault | None = None  # the fault that has not been detected yet
+        self._hung_at = math.inf
+
+    def on_event(self, event: Event) -> None:
+        super().on_event(event)
+        match event.kind:
+            case "started":
+                self._on_started(event)
+            case "ticks":
+                self._on_ticks(event)
+            case "left" if self._sent and event.values["member"] == self.records[-1].member:
+                self._on_detected(event)
+            case "failed":
+                self._running.clear()
+                if self._sent:
+                    self._on_detected(event)
+            case "restarted":
+                self.step, self._reported_at = event.values["from_step"], math.inf
+                self.restored_step = max(self.restored_step, self.step)
+                for record in self.records[-1:]:
+                    record.step = max(record.step, self.step + event.values["lost_steps"])
+                    record.steps_repeated = record.step - self.step
+            case "resized":
+                self.is_resized = True
+
+    def _on_started(self, event: Event) -> None:
+        if self._sent and event.member == self.records[-1].member:  # the victim was already exiting, so try again
+            self.pending.insert(0, self._sent)
+            self.records.pop()
+            self._sent = None
+        self._reported_at = math.inf
+        self._hung_at = time.monotonic() + self.timeout_s
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if (process := psutil.Process(event.values["pid"])).ppid() == self.parent:
+                self._running[event.member] = event, process
+
+    def _on_ticks(self, event: Event) -> None:
+        if event.step >= self.step:
+            self.step, self._reported_at = event.step, event.time
+            self._hung_at = time.monotonic() + self.timeout_s
+        started_at = self._running[event.member][0].time if event.member in self._running else 0.0
+        for record in self.records:
+            if record.recover_s is None and started_at > record.detected_at:
+                record.recover_s = event.time - record.detected_at
+
+    def _on_detected(self, event: Event) -> None:
+        self.records[-1].detect_s, self._sent = event.time - self.records[-1].time, None
+
+    def on_idle(self) -> None:
+        if time.monotonic() > self._hung_at:
+            raise MemberFailed(f"It hung, with no progress for {self.timeout_s:.0f} s after step {self.step}.")
+        if self._sent or not self.pending or self.step >= self.steps:
+            return
+        fault, victims = self.pending[0], sorted(self._running)
+        wait_s = self._reported_at + (fault.step - self.step) * self.step_s - time.time()
+        if fault.in_restart and self.records and self.records[-1].recover_s is None:
+            if new := [member for member in victims if self._running[member][0].time > self.records[-1].detected_at]:
+                victims, wait_s = new, 0.0
+        if victims and wait_s < IDLE_S:
+            time.sleep(max(0.0, wait_s))
+            self._send(fault, *self._running.pop(victims[int(fault.pick * len(victims))]))
+
+    def _send(self, fault: PlannedFault, started: Event, process: psutil.Process) -> None:
+        now = time.time()
+        try:
+            process.send_signal(SIGNALS[fault.kind])  # psutil checks that the PID has not been reused
+        except psutil.NoSuchProcess:
+            return
+        self._sent, self._reported_at = self.pending.pop(0), math.inf
+        self.records.append(FaultRecord(fault.kind, started.role, started.member, self.step, now))
+        values = {"text": f"{fault.kind} {format_members(started.role, [started.member])} (pid {process.pid})"}
+        with contextlib.suppress(OSError), contextlib.closing(EventLog(self.events)) as log:
+            log.write(Event(kind="fault", time=now, role="driver", step=self.step, values=values))

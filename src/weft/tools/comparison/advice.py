@@ -1,0 +1,186 @@
+"""Recommends the fastest pattern of a comparison, and explains why it won and whether its lead exceeds the noise."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
+from weft.report.measurement import Goal
+from weft.tools.comparison.goal import is_meaningless
+from weft.tools.comparison.results import Advice, Row, Spread
+
+MIN_NOISE = 0.05  # as a fraction of the time to the goal
+SINGLE_RUN_NOISE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
+MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
+NO_QUALITY = "Model quality was not compared, because the script reports no metric. Add --metric to compare it."
+
+
+class Contender(NamedTuple):
+    row: Row
+    seconds: Spread
+    examples: float
+
+    @property
+    def noise(self) -> float:
+        """The run-to-run variation of the time to the goal, as a fraction of that time."""
+        if len(self.row.trials) < 2:
+            return SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S)
+        return max(MIN_NOISE, (self.seconds.high - self.seconds.low) / max(self.seconds.middle, 1e-9))
+
+
+def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
+    measured = [row for row in rows if row.trials]
+    if goal is None or not measured:
+        return Advice(winner="", text="No run finished, so no pattern can be recommended.")
+    if is_meaningless(measured, goal):
+        return Advice(
+            winner="",
+            text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
+            "Change the number of steps or the learning rate, or set --target on another metric.",
+        )
+    racers = [Contender(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
+    arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)
+    if not arrived:
+        return Advice(winner="", text=describe_missed_goal(measured, goal))
+    advice = _rank(arrived, measured, goal)
+    # The default goal can get harder after a pattern was stopped, so the winner may have needed more time than the
+    # stopped pattern was given.
+    cut_short = [
+        racer.row.entry
+        for racer in racers
+        if racer.row.stopped
+        and math.isinf(racer.seconds.middle)
+        and racer.row.trials[-1].evaluations[-1].seconds < arrived[0].seconds.middle
+    ]
+    if not cut_short:
+        return advice
+    caveat = f"{', '.join(cut_short)} might be faster if not stopped early. Raise --max-slowdown to find out."
+    return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
+
+
+def advise_by_throughput(rows: Sequence[Row]) -> Advice:
+    """Recommend the pattern with the highest throughput, for a script that reports no metric."""
+    if not (measured := sorted((row for row in rows if row.trials), key=lambda row: -throughput(row))):
+        return advise(rows, None)
+    first, *others = measured
+    text = f"{first.entry} has the highest throughput, {format_count(throughput(first))} examples/s"
+    if others:
+        text += f", and {others[0].entry} is next with {format_count(throughput(others[0]))}"
+    is_close = bool(others) and throughput(first) < (1 + SINGLE_RUN_NOISE) * throughput(others[0])
+    runner_up = others[0].entry if others else ""
+    return Advice(winner=first.entry, text=f"{text}. {NO_QUALITY}", runner_up=runner_up, is_close=is_close)
+
+
+def throughput(row: Row) -> float:
+    return row.spread("examples_per_s").middle
+
+
+def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, goal: Goal | None) -> Advice:
+    """Add the winner's speedup to ``advice``, or recommend one process if distributing does not pay."""
+    winner = next((row for row in rows if row.entry == advice.winner), None)
+    if baseline is None or not baseline.trials or (goal is not None and is_meaningless(rows, goal)):
+        return advice
+    if goal is None:
+        if winner is None:
+            return advice
+        speedup, noise = throughput(winner) / max(throughput(baseline), 1e-9), SINGLE_RUN_NOISE
+        own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
+        facts, caveat = f"it {own}, and the fastest pattern, {winner.entry}, {other}", f" {NO_QUALITY}"
+    else:
+        alone, caveat = Contender(baseline, baseline.seconds_to(goal), 0.0), ""
+        if not math.isfinite(alone.seconds.high):
+            more = " One process does not reach that goal within the budget." * bool(winner)
+            return msgspec.structs.replace(advice, text=advice.text + more)
+        speedup, noise = 0.0, alone.noise
+        facts = f"it reaches {goal} in {format_seconds(alone.seconds.middle)}, and "
+        if winner is None:
+            facts += "no pattern reaches that goal within the budget"
+        else:
+            best = Contender(winner, winner.seconds_to(goal), 0.0)
+            speedup, noise = alone.seconds.middle / max(best.seconds.middle, 1e-9), max(noise, best.noise)
+            facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
+    if speedup > 1 + min(noise, SINGLE_RUN_NOISE):
+        doubt = ", which these runs are too short or too noisy to confirm" * (speedup <= 1 + noise)
+        text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
+        return msgspec.structs.replace(advice, text=text)
+    why = "That gain is within the noise" if speedup > 1 else "Distributing does not pay here"
+    return msgspec.structs.replace(advice, text=f"Use one process: {facts}. {why}.{caveat}", use_one_process=True)
+
+
+def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
+    """Recommend the fastest pattern, or report a tie if its lead over the runner-up is within the noise.
+
+    ``arrived`` holds the patterns that reached the goal, fastest first.
+    """
+    first, *others = arrived
+    text = f"Use {first.row.entry}: it reaches {goal} in {format_seconds(first.seconds.middle)}"
+    if not others:
+        alone = "" if len(measured) == 1 else ", and no other pattern reaches that goal within the budget"
+        if any(row.stopped for row in measured):
+            alone = ", and no other pattern reached that goal before it finished or was stopped"
+        return Advice(winner=first.row.entry, text=f"{text}{alone}.")
+    second = others[0]
+    speedup = second.seconds.middle / max(first.seconds.middle, 1e-9)
+    runner_up_time = format_seconds(second.seconds.middle)
+    if speedup - 1 <= max(first.noise, second.noise):
+        why = (
+            "With a single run, this difference may be noise. Use --rounds 3 to find out."
+            if min(len(first.row.trials), len(second.row.trials)) < 2
+            else "This difference is within the run-to-run noise."
+        )
+        text = (
+            f"Too close to call: {first.row.entry} reaches {goal} in {format_seconds(first.seconds.middle)} "
+            f"and {second.row.entry} in {runner_up_time}. {why}"
+        )
+        return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry, is_close=True)
+    text += (
+        f", {speedup:.3g}x faster than the runner-up, {second.row.entry} ({runner_up_time}). {reason(first, second)}"
+    )
+    return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry)
+
+
+def describe_missed_goal(rows: Sequence[Row], goal: Goal) -> str:
+    ends = {row.entry: row.best(goal).middle for row in rows}
+    known = {entry: end for entry, end in ends.items() if math.isfinite(end)}
+    if not known:
+        return f"No pattern reached {goal}, because all of them diverged. Lower the learning rate."
+    nearest, *others = sorted(known, key=lambda entry: known[entry], reverse=goal.direction == "max")
+    rest = "".join(f", {entry} {format_metric(known[entry])}" for entry in others)
+    return (
+        f"No pattern reached {goal} within the budget. Best values: {nearest} {format_metric(known[nearest])}{rest}. "
+        "Increase --epochs or --steps, or set an easier --target."
+    )
+
+
+def reason(first: Contender, second: Contender) -> str:
+    """Explain in one sentence why ``first`` reached the goal before ``second``.
+
+    The explanation compares their throughput and the number of examples that each needed.
+    """
+    name, other = first.row.entry, second.row.entry
+    fewer = second.examples / first.examples if first.examples else 1.0
+    speedup = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
+    if fewer > max(speedup, MIN_NOTABLE_RATIO):
+        return f"It needs only {format_share(1 / fewer)} of the examples that {other} needs."
+    if speedup < MIN_NOTABLE_RATIO:
+        return "The two differ little in throughput and in the number of examples they need."
+    text = f"Its throughput is {speedup:.2g}x as high"
+    sent, others = (racer.row.spread("bytes_per_worker").middle for racer in (first, second))
+    spent, lost = (overhead_fraction(racer.row) for racer in (first, second))
+    if others > (1 + speedup) / 2 * sent and lost > spent:
+        text += f", because {other} sends {format_bytes(others)} per worker and {name} only {format_bytes(sent)}"
+    elif lost > MIN_NOTABLE_RATIO * spent:
+        text += (
+            f", because {other} spends {format_share(lost)} of its time communicating and waiting, and {name} only "
+            f"{format_share(spent)}"
+        )
+    return f"{text}."
+
+
+def overhead_fraction(row: Row) -> float:
+    """Return the fraction of the time that is spent communicating and waiting."""
+    return row.time.get("communication", 0.0) + row.time.get("waiting", 0.0)

@@ -1,0 +1,196 @@
+"""The entry point ``weft.compare``, which validates its arguments, runs the trials and saves the results."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from weft.clusters.host_list import parse_hosts
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.virtual_hosts import why_not
+from weft.config import COMPARISON_SETTINGS
+from weft.driver.unknown_arguments import explains_unknown_arguments
+from weft.errors import ConfigError, Incompatible, Interrupted
+from weft.job.task_digest import code_of
+from weft.machine.resource_limits import usable_cores
+from weft.scripts.launch.trials import is_script, reject_task_settings
+from weft.settings.run_settings import DEFAULTS
+from weft.tools.comparison.checks import MBIT, add_own_measurements, check_predictions
+from weft.tools.comparison.entries import ALL, BASELINE, Entry, parse_entries
+from weft.tools.comparison.folder import make_folder, open_folder, save
+from weft.tools.comparison.goal import parse_target
+from weft.tools.comparison.local import OnHosts
+from weft.tools.comparison.results import Comparison
+from weft.tools.comparison.script_trials import BUDGETS, DEFAULT_PATTERNS, ScriptTrials
+from weft.tools.comparison.shaped_network import ShapedNetwork, trial_environment
+from weft.tools.comparison.task_trials import TaskTrials
+from weft.tools.comparison.trials import ComparisonRequest, Watcher
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+WORKERS = 2
+
+
+@explains_unknown_arguments
+def compare(
+    task: Task | str,
+    patterns: str | Sequence[str] = ALL,
+    *,
+    task_options: Mapping[str, Any] | None = None,
+    args: Sequence[str] | None = None,
+    metric: str | Sequence[str] = (),
+    workers: int | None = None,
+    target: str | None = None,
+    seconds: float | None = None,
+    examples: int | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    batch: int | None = None,
+    seed: int = 0,
+    dtype: str = "auto",
+    device: str = "auto",
+    partition: str = "shuffle",
+    threads: int = 1,
+    deadline_s: float = 60.0,
+    network: str | None = None,
+    hosts: str | Sequence[str] = "",
+    insecure: bool = False,
+    rounds: int = 0,
+    max_slowdown: float | None = None,
+    checks: bool = True,
+    baseline: bool = True,
+    run_dir: str | Path | None = None,
+    watcher: Watcher | None = None,
+    interrupts: Interrupts | None = None,
+) -> Comparison:
+    """Train a task or a script under several patterns and recommend the one that reaches the goal first.
+
+    This is the Python equivalent of `weft compare`. All patterns use the same seed, initial parameters and budget. Set
+    the budget with one of ``seconds``, ``examples``, ``steps`` and ``epochs``. It defaults to the task's own length.
+    Arguments that are not listed here have the same meaning as in ``weft.run``.
+
+    Args:
+        task: A ``Task``, the name of one, or the path of a script.
+        patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10".
+        args: The arguments of a script.
+        metric: A script's metrics, in the syntax of ``--metric``. The first is compared.
+        target: The goal, such as "accuracy=0.95" or "rmse:min=0.2". Defaults to a value just short of the best that any
+            pattern reaches.
+        seconds: The approximate training time of each run.
+        examples: The number of examples that each run trains on.
+        network: The bandwidth of each worker, such as "100mbit" or "1gbit". By default, it is not limited.
+        hosts: Machines to compare on through ssh, such as "a,b:4". The comparison then measures their real network.
+        rounds: The number of runs per pattern. 0 runs up to three rounds, as long as they fit in a minute.
+        max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
+        checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
+            if this machine cannot create network namespaces.
+        baseline: Whether to also train in a single process, and report each pattern's speedup over that.
+        run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
+        watcher: Receives progress callbacks.
+        interrupts: The signal handler to use instead of a new one.
+
+    Returns:
+        A ``Comparison`` with one row per pattern and the recommendation in ``advice``.
+
+    Raises:
+        ConfigError: If an argument is invalid, or if none of the patterns can run the task.
+        MemberFailed: If training fails under every pattern.
+        Interrupted: If the comparison is stopped with Ctrl-C.
+
+    Example:
+        >>> comparison = weft.compare("digits", "allreduce,localsgd,ps", workers=2)
+        >>> print(comparison.advice.text)
+        >>> print([row.seconds_to(comparison.goal) for row in comparison])
+    """
+    given = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and name != "workers"}
+    settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
+    settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
+    if rounds < 0:
+        raise ConfigError(
+            f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "
+            "automatically."
+        )
+    if max_slowdown is not None and not 1 < max_slowdown < float("inf"):
+        raise ConfigError(f"max_slowdown={max_slowdown:g} is invalid. Use a factor greater than 1, such as 3.")
+    if max_slowdown is not None and seconds is not None:
+        raise ConfigError(
+            "max_slowdown has no effect when seconds is set, because every pattern then trains for the same time. "
+            "Remove one of the two options."
+        )
+    if hosts and network is not None:
+        raise Incompatible("network emulates a network on this machine, but hosts uses a real one. Remove one of them.")
+    if insecure and not hosts:
+        raise Incompatible("insecure allows unencrypted traffic between hosts. Add hosts, or remove the option.")
+    slots = parse_hosts(hosts, workers) if hosts else {}
+    workers = sum(slots.values()) if hosts else WORKERS if workers is None else workers
+    if workers < 1:
+        raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
+    race = parse_target(target) if target is not None else None
+    metrics, is_default = [metric] if isinstance(metric, str) else list(metric), patterns in (ALL, [ALL], (ALL,))
+    if of_script := is_script(task, args):
+        reject_task_settings(settings | {"task_options": task_options}, ("threads", "deadline_s", *BUDGETS))
+        task_options = {"args": [str(word) for word in args or ()], "metrics": metrics}
+    elif metrics:
+        raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
+    entries = parse_entries(DEFAULT_PATTERNS if of_script and is_default else patterns, workers)
+    if max_slowdown is not None and len(entries) == 1:
+        raise ConfigError(
+            "max_slowdown has no effect with a single pattern. Add more patterns, or remove max_slowdown."
+        )
+    name = task if isinstance(task, str) else type(task).__name__
+    options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
+    place = OnHosts(task, options, slots, insecure) if hosts else trial_environment(network, task, options, workers)
+    code = code_of(task, of_script)
+    folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
+    interrupts = interrupts or Interrupts()
+    entries += [Entry(BASELINE, "allreduce", {})] * (baseline and workers > 1)
+    asked = ComparisonRequest(
+        name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default
+    )
+    trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher or Watcher(), interrupts)
+    if not hosts and workers > (cores := int(usable_cores())):
+        trials.warnings.append(
+            f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
+            "on dedicated machines."
+        )
+        trials.watcher.on_warning(trials.warnings[-1])
+    with interrupts, trials.opened() if isinstance(trials, ScriptTrials) else place:
+        trials.make_plans()
+        make_folder(folder)
+        save(trials.result(), folder)
+        try:
+            trials.run()
+            found = trials.result()
+            if isinstance(trials, TaskTrials):
+                found = add_own_measurements(found, trials, network)
+                if checks and found.predictions and network is None and not hosts and workers > 1 and not why_not():
+                    with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
+                        found = check_predictions(found, trials, slower)
+        except Interrupted as error:
+            raise Interrupted(
+                f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "
+                f"--run-dir {shlex.quote(str(folder))}."
+            ) from error
+        save(found, folder)
+        from weft.tools.comparison.page import write_page  # imported late, because jinja2 is slow to load
+
+        write_page(found, folder)
+        return found
+
+
+def length_of(**given: float | None) -> dict[str, float]:
+    """Return the limit on the length of training, such as ``{"steps": 100}``, or an empty dict if all are None.
+
+    Raise ConfigError if several limits are set, or if the limit is not a positive, finite number.
+    """
+    asked = {name: value for name, value in given.items() if value is not None}
+    if len(asked) > 1:
+        said = " and ".join(f"{name}={value:g}" for name, value in asked.items())
+        raise ConfigError(f"The length of training is set more than once ({said}). Use only one of these options.")
+    for name, value in asked.items():
+        if not 0 < value < float("inf"):
+            raise ConfigError(f"{name}={value:g} is invalid. Use a positive number.")
+    return asked

@@ -1,0 +1,107 @@
+"""The folder of a comparison, which holds comparison.json, the HTML page, and one run folder per trial."""
+
+from __future__ import annotations
+
+import datetime
+import secrets
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.errors import RunFolderError
+from weft.storage.atomic import write_atomically
+from weft.storage.bounded_json import decode_json
+from weft.storage.run_folder import RunFolder
+from weft.tools.comparison.results import Comparison
+
+SAVED, PAGE = "comparison.json", "comparison.html"
+
+
+def open_folder(
+    run_dir: str | Path | None,
+    task: str,
+    options: Mapping[str, Any],
+    workers: int,
+    settings: Mapping[str, Any],
+    network: str,
+    code: str,
+) -> Path:
+    """Return the folder for a new or resumed comparison, without creating it.
+
+    Raise RunFolderError if ``run_dir`` holds unrelated files, or a comparison with other arguments. ``code`` is a
+    digest of the task's source, which must also match.
+    """
+    if run_dir is None:
+        when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        return Path("runs") / f"compare-{Path(task).stem}-{when}"
+    folder = Path(run_dir)
+    before = read(folder)
+    if before is None:
+        if folder.is_dir() and any(folder.iterdir()):
+            raise RunFolderError(
+                f"{str(folder)!r} is not empty and does not hold a comparison. Choose another --run-dir."
+            )
+        return folder
+    was = {
+        "task": before.task,
+        "task options": before.task_options,
+        "workers": before.workers,
+        "network": before.network.partition(" (")[0],  # the remark in parentheses is only for display
+    }
+    now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
+    was, now = was | before.settings, now | dict(settings)
+    if before.task == task and before.code != code:
+        raise RunFolderError(
+            f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
+            "comparable with the saved ones. Choose another --run-dir."
+        )
+    if other := next((name for name in [*was, *now] if was.get(name) != now.get(name)), ""):
+        raise RunFolderError(
+            f"{str(folder)!r} holds a comparison with different settings: {other!r} was {was.get(other)!r}, but is "
+            f"now {now.get(other)!r}. Repeat the original command to resume, or choose another --run-dir."
+        )
+    return folder
+
+
+def make_folder(path: Path) -> None:
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise RunFolderError(f"Cannot create {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
+
+
+def is_done(path: Path) -> bool:
+    """Return True if ``path`` holds a finished run.
+
+    An unfinished run in ``path`` is deleted, because resuming it would distort its timing.
+    """
+    if not RunFolder.holds_run(path):
+        return False
+    if RunFolder.open(path).result() is not None:
+        return True
+    shutil.rmtree(path)
+    return False
+
+
+def save(found: Comparison, folder: Path) -> None:
+    target = folder / SAVED
+    try:
+        write_atomically(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
+    except OSError as error:
+        raise RunFolderError(
+            f"Cannot write {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to resume."
+        ) from error
+
+
+def read(folder: Path) -> Comparison | None:
+    """Return the comparison saved in ``folder``, or None if there is none."""
+    path = folder / SAVED
+    if not path.is_file():
+        return None
+    try:
+        return decode_json(path.read_bytes(), Comparison)
+    except msgspec.MsgspecError as error:
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error

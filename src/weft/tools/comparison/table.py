@@ -1,0 +1,182 @@
+"""Terminal output of a comparison: a line per finished run, then the results table and the recommendation."""
+
+from __future__ import annotations
+
+import math
+import re
+import textwrap
+from collections.abc import Iterator
+from statistics import median
+
+from rich import box
+from rich.console import Console, Group, RenderableType
+from rich.markup import escape
+from rich.status import Status
+from rich.table import Table
+from rich.text import Text
+
+from weft.report.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_metrics,
+    format_seconds,
+    format_share,
+)
+from weft.report.measurement import Goal, Trial
+from weft.tools.comparison.checks import MBIT
+from weft.tools.comparison.results import Comparison, Row, Spread, format_link, relative_errors
+from weft.tools.comparison.trials import Watcher
+
+MEASURED = (
+    "Times and throughput cover training only, without startup, evaluations and checkpoints. Throughput is the total "
+    "of all workers."
+)
+MEMORY = " Step memory is the peak of a step in one worker, without Python and torch."
+STOPPED = " (stopped early)"
+
+
+class ComparisonDisplay(Watcher):
+    """Live progress of a comparison. If the output is not a terminal, only the finished runs are printed."""
+
+    def __init__(self, console: Console) -> None:
+        self.console = console
+        self.status = Status("Planning each pattern", console=console)
+        self.doing = self.left = ""
+
+    def __enter__(self) -> ComparisonDisplay:
+        self.status.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.status.stop()
+
+    def on_begin(self, entry: str, number: int, of: int) -> None:
+        self.doing = f"{entry}, {number} of {of}"
+        self.status.update(self.doing + self.left)
+
+    def on_progress(self, part: float) -> None:
+        self.status.update(f"{self.doing}: {format_share(min(1.0, part))}{self.left}")
+
+    def on_eta(self, seconds: float) -> None:
+        self.left = f" · about {format_seconds(math.ceil(seconds))} left in total" if seconds > 0 else ""
+
+    def on_trial(self, entry: str, trial: Trial) -> None:
+        trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
+        self._print(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
+
+    def on_failure(self, entry: str, why: str) -> None:
+        self._print(f"{entry}: skipped: {why}")
+
+    def on_warning(self, text: str) -> None:
+        self._print(f"warning: {text}")
+
+    def on_check(self, entry: str) -> None:
+        self.status.update(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
+
+    def _print(self, text: str) -> None:
+        self.console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+def render(found: Comparison) -> RenderableType:
+    title = Text(f"\n{found.task} · {found.workers} workers · {found.budget} · {found.network}", style="bold")
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
+    table.add_column("pattern", overflow="fold")
+    rows = [(row, cells(found, row)) for row in found.ranking]
+    for name in rows[0][1] if rows else ():
+        table.add_column(name, justify="right", no_wrap=True)
+    for row, texts in rows:
+        lines = [*re.split(r":(?=[\w.]+=)", row.entry), *row.hidden_options.split(), *["(stopped)"] * row.stopped]
+        lines += [f"on {row.device}"] if row.device and found.mixes_devices else []
+        style = "bold green" if row.entry in found.advice.leaders else ""
+        table.add_row(Text("\n ".join(lines)), *texts.values(), style=style)
+    parts: list[RenderableType] = [title, Text(), table, Text(), Text(measured_note(found))]
+    parts += [Text(text) for text in [failure_behavior(found)] if text]
+    parts += [Text(f"warning: {text}") for text in found.warnings]
+    parts += [Text(line) for line in prediction_lines(found)]
+    return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *winner_line(found))
+
+
+def measured_note(found: Comparison) -> str:
+    basis = "time to the goal" if found.goal else "throughput"
+    speedup = f" The speedup compares the {basis} with that of one process." * (found.baseline is not None)
+    return MEASURED + speedup + MEMORY * (not found.is_script)
+
+
+def prediction_lines(found: Comparison) -> Iterator[str]:
+    """Yield lines that name the predicted winner by link speed and worker count. Measured times take precedence."""
+    predictions = found.predictions
+    for mbit in dict.fromkeys(each.mbit for each in predictions):
+        first = dict[str, list[int]]()
+        for workers in dict.fromkeys(each.workers for each in predictions):
+            there = [each for each in predictions if (each.mbit, each.workers) == (mbit, workers)]
+            if there:
+                first.setdefault(min(there, key=lambda each: each.known).entry, []).append(workers)
+        yield f"Predicted fastest at {format_link(mbit)}: " + ", ".join(
+            f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
+        )
+    yield from found.prediction_notes()
+    if off := relative_errors(predictions):
+        over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
+        count = f"{len(off)} prediction{'s' * (len(off) != 1)}"
+        yield f"Checked {count} against {over}: the median error was {format_share(median(off))}."
+
+
+def winner_line(found: Comparison) -> list[RenderableType]:
+    """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
+    kind, leaders = "validation " * (not found.is_script), found.advice.leaders
+    results = [f"{entry}: {kind}{last_metrics(found[entry].trials[-1])}" for entry in leaders]
+    label = "tied" if len(leaders) > 1 else "winner"
+    return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
+
+
+def last_metrics(trial: Trial) -> str:
+    if not trial.evaluations:
+        return f"{format_count(trial.examples_per_s)} examples/s"
+    return format_metrics(trial.evaluations[-1].metrics)
+
+
+def cells(found: Comparison, row: Row) -> dict[str, str]:
+    """Return the row's cells by column header."""
+    goal, time, memory, texts = found.goal, row.time, row.spread("peak_memory").middle, dict[str, str]()
+    if goal:
+        texts[f"time to\n{goal.value:.4g}"] = time_to_goal(row, goal)
+    if found.baseline is not None:
+        texts["speed-\nup"] = format_speedup(found.speedup(row))
+    if goal:
+        name = textwrap.fill(goal.metric.replace("_", " "), 10).replace(" ", "_")
+        texts[escape(f"final\n{name}")] = format_metric(row.at_end(goal.metric).middle)
+    texts["examples\nper sec"] = format_count(row.spread("examples_per_s").middle)
+    texts["sent\nper\nworker"] = format_bytes(row.spread("bytes_per_worker").middle)
+    if not found.is_script:
+        texts["step\nmemory"] = format_bytes(memory) if memory else "-"
+    shares = (f"{100 * time.get(name, 0.0):.0f}" for name in ("compute", "communication", "waiting"))
+    return texts | {"compute/\ncomm./\nwait (%)": "/".join(shares)}
+
+
+def format_speedup(speedup: float) -> str:
+    return "-" if math.isnan(speedup) else f"{speedup:.2f}x" if speedup < 10 else f"{speedup:.0f}x"
+
+
+def time_to_goal(row: Row, goal: Goal) -> str:
+    """Format the row's time to the goal, or a lower bound if it was stopped before it got there."""
+    if row.stopped and row.trials[-1].evaluations and not math.isfinite(row.seconds_to(goal).middle):
+        return f"> {format_seconds(row.trials[-1].evaluations[-1].seconds)}"
+    return with_spread(row.seconds_to(goal))
+
+
+def with_spread(spread: Spread) -> str:
+    """Format the median time and its variation across runs, as in "2.1 s ±8%".
+
+    The percentage is half the difference between the slowest and fastest run, relative to the median.
+    """
+    if not math.isfinite(spread.middle):
+        return "not reached"
+    half = (spread.high - spread.low) / 2 / spread.middle if spread.middle else 0.0
+    text = format_seconds(spread.middle)
+    return f"{text} ±{100 * half:.0f}%" if half and math.isfinite(half) else text
+
+
+def failure_behavior(found: Comparison) -> str:
+    """Describe what happens under each pattern when a process fails."""
+    return "\n".join(f"If a process fails under {', '.join(entries)}: {fate}." for fate, entries in found.fates())

@@ -1,0 +1,316 @@
+"""The checks of `weft doctor`. Each has a timeout, and runs everything that may crash in other processes."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.clusters import PRELOAD
+from weft.clusters.agents.session import AgentSession
+from weft.clusters.base import LinkSpec
+from weft.clusters.host_list import format_hosts, parse_hosts
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.local import Local
+from weft.clusters.ssh import Hosts
+from weft.clusters.temporary_workers import call, call_all
+from weft.config import Config, TaskRef
+from weft.driver import make_config, start
+from weft.errors import ConfigError, Incompatible, Interrupted, WeftError
+from weft.patterns.registry import PATTERNS
+from weft.patterns.tolerances import TOLERANCES
+from weft.report.exporters import Observer
+from weft.tools.doctor.findings import Driver, Finding, count, judge_driver, judge_shared_memory
+from weft.utils.safe_text import sanitize
+
+STEPS, EXAMPLES_PER_WORKER = 3, 8
+COMPUTES_ON = "computes on "  # what the task prints before its device
+MAX_WORKERS = 1024  # the slots of a host that is examined alone
+MAX_DETAIL = 500  # characters
+#: The patterns that can be checked with one worker, and therefore on a single GPU.
+WORK_ALONE = ("allreduce", "localsgd", "ps", "federated")
+
+REPORT = "If the checks above passed, this is probably a bug in Weft, so please report it with this table."
+FIX_TORCH = 'Check that `python -c "import torch"` works there, and reinstall torch if it does not.'
+FIX_GPU = "Check nvidia-smi, and that this torch supports the GPU. To avoid it, leave it out of CUDA_VISIBLE_DEVICES."
+FIX_NCCL = (
+    "Run again with NCCL_DEBUG=WARN to see NCCL's reason. Common fixes are NCCL_P2P_DISABLE=1, a larger /dev/shm, and "
+    "NCCL_SOCKET_IFNAME=INTERFACE."
+)
+FIX_NETWORK = "Allow TCP connections between the hosts on all ports, at the addresses through which ssh reaches them."
+
+
+def diagnose(hosts: str, insecure: bool, timeout_s: float, on_begin: Callable[[str], None]) -> list[Finding]:
+    """Check this machine or ``hosts``, and then train with each pattern. ``on_begin`` gets the name of each check."""
+    if not 1 <= timeout_s <= 86_400:
+        raise ConfigError(f"--timeout {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
+    if insecure and not hosts:
+        raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
+    slots, findings = parse_hosts(hosts) if hosts else {"": 1}, list[Finding]()
+    examiner = partial(Examiner, findings=findings, insecure=insecure, timeout_s=timeout_s, on_begin=on_begin)
+    gpus: dict[str, int] = {}  # of each host that works
+    with Interrupts():
+        for host in slots:
+            with contextlib.closing(examiner({host: MAX_WORKERS} if host else {})) as one:
+                if (found := one.check_machine()) is not None:
+                    gpus[host] = found
+                    if len(slots) == 1:
+                        one.check_patterns(partial(layout_on_one_host, gpus=found))
+        usable = {host: slots[host] for host in gpus}
+        if not any(usable.values()):
+            findings.append(Finding("skipped", "no machine can run workers", check="patterns"))
+        elif len(slots) > 1:
+            with contextlib.closing(examiner(usable)) as together:
+                device = together.check_network(all(gpus[host] >= workers for host, workers in usable.items()))
+                together.check_patterns(lambda _: (sum(usable.values()), device))
+    return findings
+
+
+def layout_on_one_host(pattern: str, gpus: int) -> tuple[int, str]:
+    """Return the number of workers and the device setting with which to check a pattern."""
+    workers = 4 if pattern == "mesh" and not 1 < gpus < 4 else 2
+    if gpus == 1 and pattern in WORK_ALONE:
+        return 1, "auto"
+    return workers, "auto" if gpus > 1 else "cpu"
+
+
+def options_for(pattern: str, workers: int) -> dict[str, Any]:
+    """Return the options with which a pattern takes the same full-batch steps as a single process."""
+    options: dict[str, dict[str, Any]] = {
+        "localsgd": {"every": 1},
+        "gossip": {"graph": "complete"},
+        "federated": {"clients": 2 * workers, "local_steps": 1, "rounds": STEPS},
+        "mesh": {"data": workers} if workers % 2 else {"tensor": 2, "sharded": workers // 2},
+    }
+    return options.get(pattern, {})
+
+
+class Examiner(Observer):
+    """Runs checks on ``hosts``, or on this machine if there are none, and appends their results to ``findings``.
+
+    The checks share a session, so that torch is imported only once. It is replaced after a check has raised an error.
+    """
+
+    def __init__(
+        self,
+        hosts: Mapping[str, int],
+        findings: list[Finding],
+        insecure: bool,
+        timeout_s: float,
+        on_begin: Callable[[str], None],
+    ) -> None:
+        self.hosts, self.findings, self.insecure = hosts, findings, insecure
+        self.timeout_s, self.on_begin = timeout_s, on_begin
+        self.host = next(iter(hosts)) if len(hosts) == 1 else ""
+        self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts))
+        self._session: AgentSession | None = None
+        self._printed: dict[int, str] = {}  # in the current check, by process
+
+    # -- running a check
+
+    def check(self, name: str, examine: Callable[[], Finding], remedy: str, device: str = "") -> bool:
+        """Record the finding of ``examine``, or a failure with ``remedy``. Return True unless it failed."""
+        self.on_begin(name + f" on {self.host}" * bool(self.host))
+        self._printed, expired = {}, threading.Event()
+        try:
+            with self._time_limit(expired):
+                found = examine()
+        except Interrupted as error:  # its message is about a run, whose folder is gone
+            raise Interrupted("Stopped before all checks had run.") from error
+        except Exception as error:
+            self.close()
+            why = one_line(error.message if isinstance(error, WeftError) else f"{type(error).__name__}: {error}")
+            if expired.is_set():
+                why = f"No result within {self.timeout_s:g} s."
+                remedy += " On a slow or busy machine, raise --timeout."
+            printed = one_line(re.sub(f"{COMPUTES_ON}.*", "", "\n".join(self._printed.values())))
+            found = Finding("failed", why + f" Last output: {printed}" * bool(printed))
+        computed = (re.findall(f"{COMPUTES_ON}(.*)", text) for member, text in self._printed.items() if member >= 0)
+        self.findings.append(
+            Finding(
+                found.status,
+                shareable(found.detail),
+                found.remedy or remedy * (found.status == "failed"),
+                name,
+                self.host,
+                ", ".join(sorted({each for devices in computed for each in devices})) or device,
+            )
+        )
+        return found.status != "failed"
+
+    @contextlib.contextmanager
+    def _time_limit(self, expired: threading.Event) -> Iterator[None]:
+        def abort() -> None:
+            expired.set()
+            if (session := self._session) is not None:
+                session.abort()
+
+        timer = threading.Timer(self.timeout_s, abort)
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+            if expired.is_set():
+                self.close()
+
+    def on_output(self, member: int, text: str) -> None:
+        self._printed[member] = self._printed.get(member, "") + text
+
+    def session(self, workers: int = 1) -> AgentSession:
+        if self._session is None:
+            self._session = Hosts().open(PRELOAD) if self.hosts else Local().open(PRELOAD)
+            self._session.join({}, self.config)
+            self._session.keeps_copy = False
+        self._session.place(workers)
+        return self._session
+
+    def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            session.close()
+
+    def probe(self, name: str, **payload: Any) -> dict[str, Any]:
+        """Run a function of ``weft.tools.doctor.probes`` in one process, and return its reply."""
+        payload["config"] = msgspec.to_builtins(self.config)
+        return call(self.session(), self, f"weft.tools.doctor.probes:{name}", payload, who="check's")
+
+    def collectives(self, transport: str, devices: Sequence[str]) -> Finding:
+        payload = {"config": msgspec.to_builtins(self.config), "devices": devices}
+        link = LinkSpec(transport, len(devices), self.timeout_s / 2, device=devices[0].partition(":")[0])
+        session = self.session(len(devices))
+        call_all(
+            session, self, "weft.tools.doctor.probes:collectives", payload, [link], lambda _: None, "in a collective"
+        )
+        return Finding("ok", f"collectives among {len(devices)} workers are correct")
+
+    # -- the checks
+
+    def check_machine(self) -> int | None:
+        """Check one machine. Return the number of GPUs to train on, or None if it cannot run processes at all."""
+        known: dict[str, Any] = {"torch_gpus": 0}
+
+        def connect() -> Finding:
+            self.session()
+            return Finding("ok", "reachable, with the same versions as this machine")
+
+        def versions() -> Finding:
+            known.update(self.probe("versions"))
+            return Finding("ok", known["text"])
+
+        def driver() -> Finding:
+            known.update(reply := self.probe("driver"))
+            return judge_driver(msgspec.convert(reply, Driver))
+
+        def gpu(index: int) -> Finding:
+            reply = self.probe("gpu", index=index)
+            if reply["difference"] <= TOLERANCES["gpu"]["float32"]:
+                return Finding("ok", reply["text"])
+            return Finding("failed", f"{reply['text']}; its result differs from the CPU's by {reply['difference']:.1e}")
+
+        def shared_memory() -> Finding:
+            if known["why_no_shm"]:
+                return Finding("skipped", f"{known['why_no_shm']}; Weft uses TCP instead")
+            self.collectives("shm", ["cpu"] * 2)
+            return judge_shared_memory(known["shm_bytes"], len(gpus))
+
+        def nccl() -> Finding:
+            if len(gpus) < 2:
+                return Finding("skipped", "needs 2 working GPUs")
+            if not known["has_nccl"]:
+                return Finding("failed", "torch was built without NCCL", "Install an official CUDA build of torch.")
+            return self.collectives("nccl", gpus)
+
+        if self.hosts and not self.check("ssh", connect, "This host is left out of the other checks until it works."):
+            return None
+        if not self.check("versions", versions, FIX_TORCH):
+            return None
+        self.check("driver", driver, "Check that nvidia-smi works, and reinstall the driver if it does not.")
+        every = [f"cuda:{index}" for index in range(known["torch_gpus"])]
+        gpus = [name for k, name in enumerate(every) if self.check(f"GPU {k}", partial(gpu, k), FIX_GPU, name)]
+        self.check("shared memory", shared_memory, "Free some memory, or train with --link tcp.", "cpu")
+        has_nccl = self.check("NCCL", nccl, FIX_NCCL, ", ".join(gpus) * (len(gpus) > 1))
+        # Workers take the first GPUs, so those after a broken one cannot be used.
+        usable = sum(name == expected for name, expected in zip(gpus, every))
+        return usable if has_nccl else min(usable, 1)
+
+    def check_network(self, has_gpus: bool) -> str:
+        """Check the links between the hosts, and return the device setting with which to train across them."""
+        devices = [f"cuda:{index}" for workers in self.hosts.values() for index in range(workers)]
+        if sum(map(bool, self.hosts.values())) < 2:
+            return "auto" if has_gpus else "cpu"
+        self.check("network", partial(self.collectives, "tcp", ["cpu"] * len(devices)), FIX_NETWORK, "cpu")
+
+        def nccl() -> Finding:
+            if not has_gpus:
+                return Finding("skipped", "needs a working GPU for each worker")
+            if not self.insecure:
+                remedy = "NCCL does not encrypt its traffic. If you trust the network, add --insecure to check GPUs."
+                return Finding("warning", "not checked between hosts, so the patterns run on CPUs", remedy)
+            return self.collectives("nccl", devices)
+
+        uses_gpus = has_gpus and self.insecure
+        return "auto" if self.check("NCCL", nccl, FIX_NCCL, "cuda" * uses_gpus) and uses_gpus else "cpu"
+
+    def check_patterns(self, layout: Callable[[str], tuple[int, str]]) -> None:
+        for pattern in PATTERNS:
+            self.check(pattern, partial(self.train, pattern, *layout(pattern)), REPORT)
+
+    def train(self, pattern: str, workers: int, device: str) -> Finding:
+        """Train for a few steps in float64, and compare the final parameters with those of a plain loop on the CPU."""
+        is_federated = pattern == "federated"  # its batch is that of one client
+        config = make_config(
+            "weft.tools.doctor.task:SelfTest",
+            pattern,
+            Hosts() if self.hosts else Local(),
+            {"workers": workers},
+            options_for(pattern, workers),
+            batch=EXAMPLES_PER_WORKER // 2 if is_federated else EXAMPLES_PER_WORKER * workers,
+            workers=workers,
+            hosts=self.host or self.config.hosts,
+            steps=None if is_federated else STEPS,
+            partition="shuffle",
+            device=device,
+            deadline_s=self.timeout_s / 2,  # so that a worker that hangs is named before the check expires
+            restarts=0,
+            save_every=0,
+            insecure=self.insecure,
+        )
+        with tempfile.TemporaryDirectory(prefix="weft-doctor-") as scratch:
+            session, folder = self.session(), str(Path(scratch, "run"))
+            session.is_task_checked = True
+            try:
+                start(config, session, self, folder, interrupts := Interrupts())
+                if interrupts.count:  # the signal came too late to stop the run
+                    raise Interrupted("Stopped.")
+                payload = {"workers": workers, "folder": folder, "config": {"device": "cpu"}}
+                difference = call(session.local, self, "weft.tools.doctor.task:compare", payload)["difference"]
+            except BaseException:
+                self.close()  # stop all writers before the folder is removed
+                raise
+        who = count(workers, "worker")
+        if difference <= TOLERANCES["cpu"]["float64"]:
+            return Finding("ok", f"{who}: same as one process ({difference:.0e})")
+        how = f"differs from one process by {difference:.1e}" if math.isfinite(difference) else "is not finite"
+        return Finding("failed", f"{who}: the result {how}")
+
+
+def one_line(text: str) -> str:
+    """Return ``text`` on one line. Of a Python traceback, only the final exception is kept."""
+    return " ".join(re.split(r'\n  File ".*(?:\n    .*)*', text)[-1].split())[-MAX_DETAIL:]
+
+
+def shareable(text: str) -> str:
+    """Hide passwords and the user's home folder."""
+    home = os.path.expanduser("~")
+    return sanitize(text.replace(f"{home}/", "~/") if len(home) > 1 else text)

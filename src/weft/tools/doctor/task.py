@@ -1,0 +1,75 @@
+"""The task that `weft doctor` trains with each pattern, and its plain single-process reference."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import TensorDataset
+
+from weft.clusters.base import ProcessHandle
+from weft.finished_run.difference import final_parameters
+from weft.task import Parameters, Task
+from weft.tools.doctor.checks import COMPUTES_ON, EXAMPLES_PER_WORKER, STEPS
+
+WIDTH = 8
+
+
+@functools.cache
+def announce(device: torch.device) -> None:
+    """Print the device once per process, so that the report shows where it computed rather than what was planned."""
+    if device.type != "meta":
+        print(f"{COMPUTES_ON}{device}", flush=True)
+
+
+class Block(nn.Module):
+    def __init__(self, hidden: int) -> None:
+        super().__init__()
+        self.up, self.down = nn.Linear(WIDTH, hidden), nn.Linear(hidden, WIDTH)
+
+    def forward(self, x: Tensor) -> Tensor:
+        announce(x.device)
+        update: Tensor = self.down(F.gelu(self.up(x)))
+        return x + update
+
+
+@dataclass
+class SelfTest(Task):
+    """Full-batch gradient descent on a residual MLP that ``workers`` workers can split in every way."""
+
+    workers: int = 2
+
+    def model(self) -> nn.Module:
+        torch.manual_seed(0)
+        return nn.Sequential(*(Block(4 * self.workers) for _ in range(2 * self.workers))).double()
+
+    def data(self) -> tuple[TensorDataset, TensorDataset]:
+        generator = torch.Generator().manual_seed(0)
+        x, y = torch.randn(2, EXAMPLES_PER_WORKER * self.workers, WIDTH, generator=generator, dtype=torch.float64)
+        return TensorDataset(x, y), TensorDataset(x, y)
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(model(batch[0]), batch[1])
+
+    def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=0.1 / self.workers)
+
+
+def compare(handle: ProcessHandle) -> None:
+    """Report how far a run's final parameters are from those of a plain loop, relative to how far they moved."""
+    task = SelfTest(handle.spec.payload["workers"])
+    model, batch = task.model(), task.data()[0].tensors
+    params = dict(model.named_parameters())
+    optimizer, initial = task.optimizer(Parameters(params)), parameters_to_vector(params.values()).detach()
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        task.loss(model, batch).backward()
+        optimizer.step()
+    trained, expected = final_parameters(handle.spec.payload["folder"]), parameters_to_vector(params.values()).detach()
+    found = parameters_to_vector(trained[name] for name in params)
+    handle.send({"difference": float((found - expected).norm() / (expected - initial).norm())})

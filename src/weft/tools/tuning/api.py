@@ -1,0 +1,267 @@
+"""``weft.tune``: create or join a study, run its trials, and return the results."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import hashlib
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import optuna
+
+from weft.clusters.interrupts import Interrupts
+from weft.config import COMPARISON_SETTINGS
+from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
+from weft.job.task_digest import code_of
+from weft.machine.resource_limits import usable_cores
+from weft.patterns.base import Pattern
+from weft.scripts.launch.trials import is_script
+from weft.tools.tuning.database_url import DatabaseURL
+from weft.tools.tuning.definition import Definition, StudyRequest
+from weft.tools.tuning.importance import importance
+from weft.tools.tuning.preflight import count_gpus, define
+from weft.tools.tuning.request import arguments_of, flat_options, name_task
+from weft.tools.tuning.resources import Resources, gpu_names
+from weft.tools.tuning.results import Study
+from weft.tools.tuning.runner import Runner
+from weft.tools.tuning.script_search import check_takes_seed, define_script
+from weft.tools.tuning.search import Search, common_failure
+from weft.tools.tuning.space import check_none_accepted, parse_dimension
+from weft.tools.tuning.storage import JOURNAL, LOCKS, Storage, is_url
+from weft.tools.tuning.watcher import Watcher
+from weft.utils.shell_commands import weft_command
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+MAX_TRIALS = 10_000
+
+
+def tune(
+    task: Task | type[Task] | str | None = None,
+    space: Mapping[str, Any] | None = None,
+    *,
+    args: Sequence[str] | None = None,
+    metric: str | Sequence[str] = (),
+    trials: int | None = None,
+    goal: str | Sequence[str] = (),
+    halving: bool | None = None,
+    seeds: int | None = None,
+    parallel: int = 0,
+    study: str | Path | None = None,
+    run_dir: str | Path | None = None,
+    show: bool = False,
+    pattern: Pattern | str | None = None,
+    task_options: Mapping[str, Any] | None = None,
+    pattern_options: Mapping[str, Any] | None = None,
+    workers: int | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    batch: int | None = None,
+    seed: int | None = None,
+    dtype: str | None = None,
+    device: str | None = None,
+    partition: str | None = None,
+    threads: int | None = None,
+    deadline_s: float | None = None,
+    watcher: Watcher | None = None,
+    interrupts: Interrupts | None = None,
+) -> Study:
+    """Search ``space`` for the settings that optimize ``goal``.
+
+    This is the Python equivalent of `weft tune`. Arguments that are not listed here have the same meaning as in
+    ``weft.run``.
+
+    Args:
+        task: A task name, a ``Task`` class, an instance that stores its constructor arguments as attributes, or
+            the path of a script.
+        space: The values to search, keyed by a task option, a pattern option, "pattern", "batch", "workers" or
+            "partition". Each value is a list of choices, a range ``(low, high)`` or ``(low, high, "log")``, or a string
+            in the syntax of `--space`.
+        args: The arguments of a script. Each searched value replaces ``{name}``, or is appended as ``--name VALUE``.
+        metric: The metrics to read from a script's output, in the syntax of ``--metric``.
+        trials: The total number of trials in the study. Defaults to 20.
+        goal: One or more of the task's metrics, "seconds" and "bytes". Defaults to the task's main metric.
+        halving: Whether to prune poor trials early. Defaults to True if the space has at least 8 points.
+        seeds: The number of seeds to train each finalist with.
+        parallel: The number of concurrent trials. 0 runs as many as the cores and GPUs allow.
+        study: A folder or a database URL. An existing study is joined, and omitted arguments keep their saved values.
+        run_dir: The folder for the trials of a study that is stored in a database.
+        show: Whether to only load the study, without training.
+        watcher: Receives progress callbacks.
+        interrupts: The signal handler to use instead of a new one.
+
+    Returns:
+        A ``Study`` with all trials, the best trial and the importance of each setting.
+
+    Raises:
+        ConfigError: If an argument or the search space is invalid.
+        TaskError: If the task fails the checks before the first trial.
+        DataError: If the task's data fails those checks.
+        MemberFailed: If all trials fail.
+        Interrupted: If the search is stopped with Ctrl-C.
+
+    Example:
+        >>> study = weft.tune("digits", {"lr": (1e-4, 1.0, "log"), "width": [8, 16]}, trials=16)
+        >>> print(study.best.params, study.best.metrics["accuracy"])
+        >>> print(study.command(study.best))
+    """
+    settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
+    watcher = watcher or Watcher()
+    counts = _checked_counts(trials, seeds, parallel, show)
+    if isinstance(pattern, Pattern):
+        pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
+    metrics = [metric] if isinstance(metric, str) else list(metric)
+    if of_script := is_script(task, args) if task is not None else False:
+        name, options, task_class = os.path.abspath(str(task)), flat_options(task_options or {}) or None, None
+    elif metrics and task is not None:
+        raise ConfigError("--metric applies only to scripts. For a task, choose the metric with --goal.")
+    else:
+        name, options, task_class = name_task(task, task_options or {})
+    dimensions = [parse_dimension(*each) for each in (space or {}).items()]
+    request = StudyRequest(
+        task=name,
+        task_options=options,
+        pattern_options=flat_options(pattern_options or {}),
+        settings=settings | ({"pattern": pattern} if pattern else {}),
+        space={each.name: str(each) for each in dimensions},
+        goal=[each.strip() for each in (goal.split(",") if isinstance(goal, str) else goal)],
+        halving=halving,
+        arguments=[str(word) for word in args or ()] if of_script else None,
+        metrics=metrics,
+    )
+    with _quiet_optuna(), interrupts or Interrupts() as signals, _runners() as runners:
+        storage, definition = _open(request, str(study or ""), run_dir, show)
+        if counts.get("seeds", 1) > 1:
+            check_takes_seed(definition.request if definition else request, "--seeds")
+        if definition is None and of_script:
+            definition = define_script(request, dimensions, watcher, signals)
+        elif definition is None:
+            definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
+            check_none_accepted(definition.space, space or {})
+        if not show:
+            definition = _join(storage, definition, request, counts)
+            with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
+                gpus = gpu_names(runners[0].submit(count_gpus).result())
+                resources = Resources(max(1, int(usable_cores())), gpus, parallel)
+                _work(Search(storage, task_class, resources, runners, watcher), signals)
+        found = Study(definition, storage.trials(), {}, storage.folder)
+        if found.best is None and not show:
+            raise common_failure(found.trials, storage.shown, definition.trials)
+        found.importance.update(importance(definition.space, found.ranking))
+    from weft.tools.tuning.page import write_page  # imported late, because jinja2 is slow to load
+
+    try:
+        with storage.locked():  # several launchers may finish at the same time
+            write_page(found)
+    except RunFolderError as error:  # still return the result
+        watcher.on_warning(error.message)
+    return found
+
+
+def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: bool) -> dict[str, int]:
+    """Validate the numeric arguments. Return ``trials`` and ``seeds`` in a dict, leaving out any that is None."""
+    counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
+    for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
+        if not 1 <= value <= MAX_TRIALS:
+            raise ConfigError(f"{name}={value} is invalid. Use an integer from 1 to {MAX_TRIALS}.")
+        if show:
+            raise ConfigError(f"{name}={value} has no effect with --show, which does not train. Remove one of them.")
+    return counts
+
+
+def _open(
+    request: StudyRequest, study: str, run_dir: str | Path | None, show: bool
+) -> tuple[Storage, Definition | None]:
+    """Return the study's storage and its saved definition, which is None for a new study."""
+    if is_url(study):
+        url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
+        own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
+        storage = Storage(Path(run_dir or own).absolute(), study)
+    elif study and run_dir:
+        raise ConfigError(
+            f"--run-dir applies only to a study in a database. --study {study} already sets the folder for the "
+            "trials, so remove --run-dir."
+        )
+    else:
+        when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        path = Path(study or run_dir or f"runs/tune-{Path(request.task.rpartition(':')[2]).stem}-{when}").absolute()
+        storage = Storage(path.parent if path.name == JOURNAL else path)
+    if (definition := storage.definition()) is not None:
+        request.check_same(definition.request, storage.shown)
+        if storage.url:
+            storage.folder = storage.folder if run_dir else Path(definition.folder)
+            if not (storage.folder / LOCKS).is_dir():
+                raise RunFolderError(
+                    f"The trials of this study are not in {str(storage.folder)!r}. Every `weft tune` process of a "
+                    "study must use the same shared folder. Set --run-dir to the path of that folder on this host."
+                )
+    elif show or not (request.task and request.space):
+        none = f"The study {storage.shown} does not exist" if study else "No --study was given"
+        raise ConfigError(
+            f"{none}. To start a new study, specify a task and a search space, as in: weft tune digits --space "
+            "lr=1e-4..1:log"
+        )
+    elif storage.folder.is_file() or (any(storage.folder.glob("*")) and not (storage.folder / LOCKS).exists()):
+        raise RunFolderError(f"{str(storage.folder)!r} is neither a study nor an empty folder. Choose another folder.")
+    return storage, definition
+
+
+def _join(storage: Storage, own: Definition, request: StudyRequest, counts: Mapping[str, int]) -> Definition:
+    """Create the study or join the existing one, and return its saved definition.
+
+    ``own`` is saved only if the study has no definition yet. ``counts`` overrides the saved numbers of trials and
+    seeds. Raise ConfigError if the request or the task's code differs from the saved study.
+    """
+    code = code_of(own.request.task, own.request.arguments is not None)
+    with storage.locked():
+        saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))
+        request.check_same(saved.request, storage.shown)
+        if code != saved.code:
+            raise ConfigError(
+                f"The code of {saved.request.task} has changed since the study {storage.shown} began. New trials "
+                "would not be comparable with the earlier ones. Restore the code, or choose another --study."
+            )
+        definition = msgspec.structs.replace(saved, **counts)
+        storage.define(definition)
+    return definition
+
+
+def _work(search: Search, interrupts: Interrupts) -> None:
+    command = weft_command("tune", "--study", search.storage.shown)
+    search.watcher.on_begin(search.definition, command)
+    interrupts.training = True  # from here on, signals are counted instead of raising
+    try:
+        search.run(interrupts)
+    except (Interrupted, RunFolderError, DeadlineExceeded) as error:
+        raise type(error)(f"{error.message.rstrip('.')}. Resume with: {command}") from error
+
+
+@contextlib.contextmanager
+def _runners() -> Iterator[list[Runner]]:
+    runners = [Runner()]
+    try:
+        yield runners
+    except BaseException:
+        for runner in runners:
+            runner.abort()
+        raise
+    finally:
+        for runner in runners:
+            runner.close()
+
+
+@contextlib.contextmanager
+def _quiet_optuna() -> Iterator[None]:
+    before = optuna.logging.get_verbosity()
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    try:
+        yield
+    finally:
+        optuna.logging.set_verbosity(before)

@@ -1,0 +1,169 @@
+"""Validates the search space and the goals before a study starts, so that mistakes surface before any training."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from weft.clusters.base import ProcessHandle, Session
+from weft.clusters.temporary_workers import call
+from weft.config import TaskRef
+from weft.driver.planning.prepare import prepare
+from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
+from weft.job.references import make_task_ref
+from weft.job.task_loading import load_class, load_task
+from weft.patterns.registry import PATTERNS
+from weft.report.exporters import SilentObserver
+from weft.tools.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
+from weft.tools.tuning.goals import BYTES, parse_goals
+from weft.tools.tuning.halving import BRACKET
+from weft.tools.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
+
+TRIES = 8  # combinations with other settings to try before a value is rejected
+
+
+def define(request: StudyRequest, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
+    """Validate the request, fill in its defaults, and return the definition of the new study.
+
+    Raise ConfigError, TaskError or DataError if the settings, the task or its data fail the checks.
+    """
+    patterns = checked_patterns(request, space)
+    if task_class is not None:
+        of_task = option_types(task_class)
+    else:
+        of_task = call(
+            session, SilentObserver(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
+        )
+    space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
+    check_not_fixed(request, space)
+    # With few candidates, halving saves little and may prune the one that would end best.
+    halving = grid(space, BRACKET - 1) is None if request.halving is None else request.halving
+    settings = {"workers": default_workers(request, space, patterns)} | request.settings
+    request = msgspec.structs.replace(
+        request, settings=settings, task_options=request.task_options or {}, halving=halving
+    )
+    definition = Definition(request=request, space=space, cwd=os.getcwd())
+    _check_values(definition, task_class, session)
+    goals = parse_goals(request.goal, _metrics(definition, task_class, session))
+    request = msgspec.structs.replace(request, goal=request.goal or [goal.metric for goal in goals])
+    return msgspec.structs.replace(definition, request=request, goals=goals)
+
+
+def default_workers(request: StudyRequest, space: Sequence[Dimension], patterns: Sequence[str]) -> int:
+    """Return 2 if the study concerns communication, and 1 otherwise."""
+    exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
+    return 2 if exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space) else 1
+
+
+def checked_patterns(request: StudyRequest, space: Sequence[Dimension]) -> Sequence[str]:
+    """Return the patterns that the study uses. Raise UnknownName for an unknown pattern or pattern option."""
+    searched = next((each.choices for each in space if each.name == "pattern"), ())
+    patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
+    for name in patterns:
+        if name not in PATTERNS:
+            raise UnknownName.of("pattern", name, PATTERNS)
+    known = {option for name in patterns for option in option_types(PATTERNS[name])}
+    for option in request.pattern_options.keys() - known:
+        raise UnknownName.of(f"option of {' or '.join(patterns)}:", option, sorted(known))
+    return patterns
+
+
+def check_not_fixed(request: StudyRequest, space: Sequence[Dimension]) -> None:
+    fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
+    for each in space:
+        if each.option in fixed[each.owner]:
+            value = shown_value(each.option, fixed[each.owner][each.option])
+            raise ConfigError(
+                f"{each.option} is both searched and set to the fixed value {value}. Remove it from the search space, "
+                "or remove the fixed value."
+            )
+        if each.owner == "run" and each.option in ("batch", "workers") and str in map(type, each.choices):
+            raise ConfigError(f"--space {each.name}={each} is invalid. Use integers.")
+
+
+def points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
+    """Yield a few points of the search space to validate, each containing the values in ``fixed``.
+
+    Every other setting takes one of its choices, or one end of its range.
+    """
+    for number in range(max(TRIES, len(space[0].choices))):
+        point, rest = dict[str, Value](), number
+        for each in space:
+            if each.applies_to(point):
+                rest, at = (rest, 0) if each.name in fixed else divmod(rest, len(each.extremes))
+                point[each.name] = fixed.get(each.name, each.extremes[at])
+        if not rest and fixed.keys() <= point.keys():
+            yield point
+
+
+def _check_values(definition: Definition, task_class: type | None, session: Session) -> None:
+    """Check that every choice and both ends of every range in the search space can be used.
+
+    Each value is tried in a few combinations with the other settings. Raise ConfigError if all of them are invalid.
+    """
+    groups: list[list[TaskRef]] = []
+    for dimension in definition.space:
+        for value in dimension.extremes:
+            tasks, errors = list[TaskRef](), list[ConfigError]()
+            for point in points(definition.space, {dimension.name: value}):
+                try:
+                    tasks.append(definition.arguments(point).config(task_class).task)
+                except ConfigError as error:
+                    errors.append(error)
+            if not tasks:
+                raise errors[0]
+            if dimension.owner == "task" and task_class is None:
+                groups.append(tasks)
+    call(
+        session, SilentObserver(), f"{__name__}:build_tasks", {"groups": msgspec.to_builtins(groups)}, "as it was built"
+    )
+
+
+def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
+    """Return a dict that maps each of the task's metrics to the direction in which it improves.
+
+    The metrics are found by planning a run with the first combination of hyperparameters that works.
+    """
+    errors: list[WeftError] = []
+    for point in points(definition.space, {}):
+        try:
+            return prepare(
+                definition.arguments(point).config(task_class), session, SilentObserver(), None
+            ).plan.metric_goals
+        except (ConfigError, TaskError, DataError) as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def count_gpus(session: Session) -> int:
+    return int(call(session, SilentObserver(), f"{__name__}:tell_gpus", {})["gpus"])
+
+
+# -- These run in temporary workers, because the launcher imports neither torch nor the task.
+
+
+def tell_options(handle: ProcessHandle) -> None:
+    handle.send(option_types(load_class(handle.spec.payload["target"])))
+
+
+def build_tasks(handle: ProcessHandle) -> None:
+    """Raise ConfigError if none of the task configurations in one of the payload's groups can be instantiated.
+
+    Each group holds the configurations that are tried for one value in the search space.
+    """
+    for group in msgspec.convert(handle.spec.payload["groups"], list[list[TaskRef]], strict=False):
+        for task in reversed(group):
+            try:
+                load_task(task)
+                break
+            except ConfigError:
+                if task is group[0]:
+                    raise
+
+
+def tell_gpus(handle: ProcessHandle) -> None:
+    import torch
+
+    handle.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})
