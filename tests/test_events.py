@@ -81,7 +81,7 @@ def test_producers_and_readers_use_the_declared_keys() -> None:
     for path in Path(weft.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
-                case ast.Call(ast.Attribute(attr="emit" | "tell" | "send"), [ast.Constant(str(kind))], keywords):
+                case ast.Call(ast.Attribute(attr="emit" | "send"), [ast.Constant(str(kind))], keywords):
                     keys = {keyword.arg for keyword in keywords}
                     check_keys(kind, keys - {None}, is_complete=None not in keys)
                     produced.add(kind)

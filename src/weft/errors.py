@@ -160,11 +160,15 @@ class MemberFailed(WeftError):
         cause: A one-line description of the failure.
         traceback: The traceback of that process, if it could report one.
         page: After a hang, a report of where each rank was waiting and what it did last.
+        signal: The signal that killed the process, or 0.
     """
 
-    def __init__(self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "") -> None:
+    def __init__(
+        self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "", signal: int = 0
+    ) -> None:
         super().__init__(message)
         self.member = member
+        self.signal = signal
         self.cause, self.traceback, self.page = map(sanitize, (cause, traceback, page))
 
 

@@ -54,6 +54,14 @@ def test_large_messages_arrive_in_order_while_both_sides_send(ends, serve):
     assert all(received(channel, 8) == messages for channel in channels)
 
 
+def test_message_fields_are_not_mistaken_for_calls(ends, serve):
+    sender, receiver = map(serve, ends)
+    messages = [{"call": 0, "op": "get", "args": {}}, {"reply": 0}]
+    for message in messages:
+        sender.send(message)
+    assert received(receiver, 2) == messages
+
+
 def test_calls_run_concurrently_and_get_their_own_results(ends, serve):
     barrier = threading.Barrier(4, timeout=WAIT_S)
     serve(ends[1], lambda channel, op, args: (barrier.wait(), -args["k"])[1])

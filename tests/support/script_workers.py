@@ -86,7 +86,7 @@ class Launcher:
     def rendezvous(self):
         return self, LinkSpec("tcp", self.world, 60.0)
 
-    def note(self, call) -> None:
+    def record_call(self, call) -> None:
         pass
 
     def send(self, message) -> None:

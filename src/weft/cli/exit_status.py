@@ -43,16 +43,16 @@ def exit_status_of(app: typer.Typer) -> int:
         discard_output()
         return SIGPIPE_STATUS
     except OSError as error:
-        cure = (
+        remedy = (
             "Fix its permissions, or choose another path" if isinstance(error, PermissionError) else remedy_for(error)
         )
-        if not cure:
+        if not remedy:
             raise
         what = f"{error.strerror}: {error.filename}" if error.filename else error.strerror
-        told = RunFolderError(f"{what}. {cure}.")
-        _report_error(told)
-        _print_error(told.message, type(told).__name__)
-        return told.code
+        explained = RunFolderError(f"{what}. {remedy}.")
+        _report_error(explained)
+        _print_error(explained.message, type(explained).__name__)
+        return explained.code
 
 
 def _report_usage_error(error: UsageError) -> int:

@@ -135,14 +135,14 @@ class ProcessHandle(ABC):
     def stop_requested(self) -> bool: ...
 
     @abstractmethod
-    def note(self, call: LastCall) -> None:
+    def record_call(self, call: LastCall) -> None:
         """Record the current communication call, so that it can be reported if this process hangs or dies."""
 
-    def keep(self, data: bytes) -> None:
+    def remember(self, data: bytes) -> None:
         """Save ``data`` for the process that replaces this one if it is killed."""
 
     @property
-    def before(self) -> bytes | None:
+    def remembered(self) -> bytes | None:
         """The data saved by the process that this one replaces, or None if this is not a replacement."""
         return None
 
@@ -273,7 +273,7 @@ class Session(ABC):
     is_local: bool = True  # whether the launcher itself starts all processes, so that they can use the run folder
     hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, after ``place``
     change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
-    apart: bool = False  # all workers are on one machine but communicate over a virtual network
+    is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     runs_trials: bool = False  # its runs are unattended, so a frozen worker is killed even without restarts
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random

@@ -21,6 +21,9 @@ from weft.machine.descriptors import nonblocking_pipe
 
 HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
 CALL_S = 3600.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
+# These keys are not identifiers, so that no field of a message can be mistaken for one.
+CALL = "$call"
+REPLY = "$reply"
 T = TypeVar("T")
 Handler = Callable[["Channel", str, dict[str, Any]], Any]
 
@@ -131,7 +134,7 @@ class Channel:
         try:
             if self.lost:
                 raise ConnectionError(0, self.lost)
-            self.send({"call": number, "op": op, "args": args})
+            self.send({CALL: number, "op": op, "args": args})
             return result_of(reply.result(CALL_S))
         finally:
             del self._calls[number]
@@ -186,15 +189,15 @@ class Channel:
                         unsent.popleft()
 
     def _receive(self, message: dict[str, Any]) -> None:
-        if "call" in message and "event" not in message:  # a ProcessSnapshot has a "call" too
+        if CALL in message:
             op, args = message["op"], message["args"]
 
             def respond() -> None:
-                self.send({"reply": message["call"], **answer(lambda: self.handle(self, op, args))})
+                self.send({REPLY: message[CALL], **answer(lambda: self.handle(self, op, args))})
 
             threading.Thread(target=respond, name="channel-call", daemon=True).start()
-        elif "reply" in message:
-            if (reply := self._calls.get(message["reply"])) is not None:
+        elif REPLY in message:
+            if (reply := self._calls.get(message[REPLY])) is not None:
                 reply.set_result(message)
         elif message:
             self.inbox.put((self, message))

@@ -155,8 +155,10 @@ class ForkServerClient:
         while self._process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.01)
         code = self._process.returncode
-        cause = f"killed by {signal.Signals(-code).name}" if code is not None and code < 0 else f"exit status {code}"
-        return MemberFailed(f"The supervisor of the workers (pid {self._process.pid}) died: {cause}.", cause=cause)
+        number = max(0, -(code or 0))
+        cause = f"killed by {signal.Signals(number).name}" if number else f"exit status {code}"
+        message = f"The supervisor of the workers (pid {self._process.pid}) died: {cause}."
+        return MemberFailed(message, cause=cause, signal=number)
 
 
 def path_command(preload: Sequence[str] | None, folder: str = "") -> dict[str, Any]:

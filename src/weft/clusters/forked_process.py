@@ -64,14 +64,14 @@ class ForkedProcessHandle(ProcessHandle):
     def stop_requested(self) -> bool:
         return self._stop
 
-    def note(self, call: LastCall) -> None:
+    def record_call(self, call: LastCall) -> None:
         self._board.write(self.spec.member, call)
 
-    def keep(self, data: bytes) -> None:
+    def remember(self, data: bytes) -> None:
         self._respawn_state.write(self.spec.member, data)
 
     @property
-    def before(self) -> bytes | None:
+    def remembered(self) -> bytes | None:
         return self._respawn_state.read(self.spec.member) if self.spec.incarnation else None
 
     def link(self, group: str = WORLD) -> Link:

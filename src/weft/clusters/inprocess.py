@@ -140,7 +140,7 @@ class ThreadHandle(ProcessHandle):
     def stop_requested(self) -> bool:
         return self._session.stop.is_set()
 
-    def note(self, call: LastCall) -> None:
+    def record_call(self, call: LastCall) -> None:
         self._session.calls[self.spec.member] = call
 
     def link(self, group: str = WORLD) -> Link:

@@ -129,7 +129,7 @@ def _variables(
     ``hosts`` lists the number of processes on each host, and ``host`` is the index of this one. Rank 0 listens on the
     master port, which is derived from the job ID unless MASTER_PORT is set.
     """
-    told = {
+    described = {
         "RANK": rank,
         "WORLD_SIZE": sum(hosts),
         "LOCAL_RANK": rank - sum(hosts[:host]),
@@ -142,7 +142,7 @@ def _variables(
         MARK: job,
         WHO: who,
     }
-    return {name: str(value) for name, value in told.items()}
+    return {name: str(value) for name, value in described.items()}
 
 
 def ancestor_id(variable: str) -> str:

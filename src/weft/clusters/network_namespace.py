@@ -48,12 +48,12 @@ class NetworkNamespace:
                 self._listen_and_end(port, theirs)
             theirs.close()
             try:
-                said, sockets, _, _ = socket.recv_fds(ours, 1 << 16, 1)
+                detail, sockets, _, _ = socket.recv_fds(ours, 1 << 16, 1)
             finally:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, 0)
         if not sockets:
-            raise from_wire(msgspec.json.decode(said)) if said else CommError(f"Cannot listen on {self.address}.")
+            raise from_wire(msgspec.json.decode(detail)) if detail else CommError(f"Cannot listen on {self.address}.")
         listener = socket.socket(fileno=sockets[0])
         listener.setblocking(False)
         return listener

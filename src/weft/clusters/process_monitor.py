@@ -38,7 +38,8 @@ class ProcessMonitor:
         interrupts: The user's signals. Without it, a signal to another rank raises Interrupted.
         deadline_s: The timeout of the processes' own communication.
         silence_s: The time without any message after which the processes are killed.
-        kills_frozen: Whether to kill a process that stays suspended, which then counts as a failure.
+        kills_frozen: Whether to kill a process that stays suspended, which then counts as a failure. Trials are
+            unattended, so theirs are always killed.
         tolerates: Decides whether the other processes can continue after a failure.
 
     Attributes:
@@ -68,7 +69,7 @@ class ProcessMonitor:
         self.interrupts = interrupts
         self.deadline_s = deadline_s
         self.silence_s = silence_s
-        self.kills_frozen = kills_frozen
+        self.kills_frozen = kills_frozen or session.runs_trials
         self.tolerates = tolerates
 
         self.roles = {spec.member: spec.role for spec in members}

@@ -113,9 +113,9 @@ class SshProcess:
                 line = b"" if byte == b"\n" else (line + byte)[:1024]
         self._errors.seek(0)
         lines = self._errors.read(1 << 16).decode(errors="replace").strip().splitlines()
-        said = lines[-1].strip() if lines else f"The agent did not start within {START_S:g} s"
-        remedy = next(remedy for phrase, remedy in REMEDIES.items() if phrase in said)
-        raise ConfigError(f"{escape_controls(said).rstrip('.')}. {remedy.format(name=self.name)}.")
+        detail = lines[-1].strip() if lines else f"The agent did not start within {START_S:g} s"
+        remedy = next(remedy for phrase, remedy in REMEDIES.items() if phrase in detail)
+        raise ConfigError(f"{escape_controls(detail).rstrip('.')}. {remedy.format(name=self.name)}.")
 
     def end(self, wait_s: float = 0.0) -> None:
         """Wait for ssh to exit, which it does after the agent, and kill it after ``wait_s``."""

@@ -47,7 +47,9 @@ def call(
     (failure,) = monitor.record.failures
     error = monitor.exits[-1].error
     if error is None:
-        raise MemberFailed(f"The {who} process exited unexpectedly: {failure.cause}", cause=failure.cause)
+        raise MemberFailed(
+            f"The {who} process exited unexpectedly: {failure.cause}", cause=failure.cause, signal=failure.signal
+        )
     if not hasattr(errors, failure.kind):
         raise TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
     if failure.where:
@@ -79,6 +81,7 @@ def call_all(
             f"Worker {failure.member}{failure.where} failed {doing}: {failure.cause}",
             member=failure.member,
             cause=failure.cause,
+            signal=failure.signal,
             traceback=for_user(failure.traceback),
         )
     if monitor.timed_out:

@@ -306,10 +306,10 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
                 found.setdefault(f"{name}: {there} (rank 0: {here})", []).append(rank)
     if not found:
         return ""
-    said = "; ".join(f"rank {', '.join(map(str, ranks))} has {what}" for what, ranks in found.items())
+    values = "; ".join(f"rank {', '.join(map(str, ranks))} has {what}" for what, ranks in found.items())
     return (
-        f"The processes were started with different settings: {said}. Start all of them with the same command and the "
-        "same code, or use --cluster local to train in each independently."
+        f"The processes were started with different settings: {values}. Start all of them with the same command and "
+        "the same code, or use --cluster local to train in each independently."
     )
 
 

@@ -242,8 +242,8 @@ def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Pop
         preexec_fn=partial(die_with_parent, os.getpid()),
     )
     assert keeper.stdout is not None
-    with keeper.stdout as said:
-        if not said.readline():  # the line is printed once the namespace exists
+    with keeper.stdout as detail:
+        if not detail.readline():  # the line is printed once the namespace exists
             raise ConfigError(f"Cannot create virtual hosts: unshare exited with status {keeper.wait()}.")
     return keeper
 

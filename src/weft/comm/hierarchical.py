@@ -24,7 +24,6 @@ from weft.machine.linux import descriptor_path, memory_file
 if TYPE_CHECKING:
     import torch
 
-    from weft.comm.collectives import RingLink
     from weft.comm.tcp import Address, TcpEndpoint
 
 
@@ -217,9 +216,20 @@ def join_hosts(
     inner = join_shared_memory(rank, here, store, nbytes, deadline_s, names) if len(here) > 1 else SoloLink()
     outer = None
     if rank == here[0] and len(hosts) > 1:
-        leaders = [ranks[0] for ranks in hosts]
-        chosen: dict[str, Any] = {"members": names, "collective": collective, "speed": speed, "key": key}
-        outer = join_by_store(rank, leaders, store, address=address, deadline_s=deadline_s, **chosen)
+        from weft.comm.collectives import RingLink
+
+        leaders = [names[ranks[0]] for ranks in hosts]
+        endpoint = endpoint_by_store(names[rank], leaders, store, (address, 0), deadline_s, key)
+        outer = RingLink(
+            endpoint,
+            hosts.index(here),
+            len(hosts),
+            "tcp",
+            deadline_s,
+            members=leaders,
+            collective=collective,
+            speed=speed,
+        )
     return HierarchicalLink(inner, outer, hosts, rank, deadline_s)
 
 
@@ -244,30 +254,6 @@ def join_shared_memory(
     finally:
         os.close(fd)
     return link
-
-
-def join_by_store(
-    rank: int,
-    ranks: Sequence[int],
-    store: Store,
-    *,
-    address: str,
-    deadline_s: float,
-    members: Sequence[int] = (),
-    collective: str = AUTO,
-    speed: LinkSpeed | None = None,
-    key: str = "",
-    port: int = 0,
-) -> RingLink:
-    """Return a TCP link among ``ranks``, which include ``rank``. See ``join_hosts`` for the other arguments."""
-    from weft.comm.collectives import RingLink
-
-    names = members or range(max(ranks) + 1)
-    group = [names[other] for other in ranks]
-    endpoint = endpoint_by_store(names[rank], group, store, (address, port), deadline_s, key)
-    return RingLink(
-        endpoint, ranks.index(rank), len(ranks), "tcp", deadline_s, members=group, collective=collective, speed=speed
-    )
 
 
 def endpoint_by_store(

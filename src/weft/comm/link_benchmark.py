@@ -96,6 +96,6 @@ def _agreed(link: Link, seconds: float, device: torch.device) -> float:
     """Return the maximum of ``seconds`` over all ranks. This also synchronizes them for the next measurement."""
     import torch
 
-    told = torch.tensor([seconds], dtype=torch.float64, device=device)
-    link.all_reduce([told], op="max")
-    return float(told)
+    elapsed = torch.tensor([seconds], dtype=torch.float64, device=device)
+    link.all_reduce([elapsed], op="max")
+    return float(elapsed)

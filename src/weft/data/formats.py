@@ -217,8 +217,8 @@ class Windows(Format):
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
         content, begin = None, 0
         if self.encoding != RAW:
-            cure = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
-            content = identify(file, path, encoding=self.encoding, cure=cure)
+            remedy = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
+            content = identify(file, path, encoding=self.encoding, cure=remedy)
             check_no_sheet(content, path)
             file = plain(file, path, content)
             begin = text_start(file)
@@ -312,11 +312,11 @@ class JsonLines(Lines):
             json.loads(line)  # unlike msgspec, json accepts NaN, which many programs write
         except ValueError as error:
             why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else str(error)
-            cure = "Fix the line."
+            remedy = "Fix the line."
             if number == 1 and line.strip()[:1] in (b"[", b"{"):
-                cure = "Each line must be a complete JSON value. To convert a JSON array, use jq -c '.[]'."
+                remedy = "Each line must be a complete JSON value. To convert a JSON array, use jq -c '.[]'."
             raise DataError(
-                f"{path}, line {number} is not valid JSON ({why}): {shortened(line.decode().strip())!r}. {cure}"
+                f"{path}, line {number} is not valid JSON ({why}): {shortened(line.decode().strip())!r}. {remedy}"
             ) from error
 
 
@@ -369,10 +369,10 @@ class _ColumnarFormat(Format):
                 return this
         return (
             f"{ERROR_PREFIX}The shards have different types: column {name!r} is {one} in {paths[0]} and {other} in "
-            f"{paths[1]}. {self.cure(name)}"
+            f"{paths[1]}. {self.remedy(name)}"
         )
 
-    def cure(self, name: str) -> str:
+    def remedy(self, name: str) -> str:
         return "Write the column with the same type in every file."
 
 
@@ -433,7 +433,7 @@ class Csv(_ColumnarFormat):
             return "double"
         return super().join_types(name, one, other, paths)
 
-    def cure(self, name: str) -> str:
+    def remedy(self, name: str) -> str:
         return f'Specify the type with format=Csv(types={{"{name}": "string"}}).'
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:

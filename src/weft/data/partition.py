@@ -359,9 +359,9 @@ def check_shards(n: int, shards: int, min_size: int = 1) -> None:
     if n < shards * min_size:
         each = f" of at least {min_size} examples each" if min_size > 1 else ""
         most = n // min_size
-        cure = f"Use at most {most} shard{'s' * (most != 1)}, or add more data" if most else "Add more data"
+        remedy = f"Use at most {most} shard{'s' * (most != 1)}, or add more data" if most else "Add more data"
         raise DataError(
-            f"{n} example{'s' * (n != 1)} cannot be split into {shards} shard{'s' * (shards != 1)}{each}. {cure}."
+            f"{n} example{'s' * (n != 1)} cannot be split into {shards} shard{'s' * (shards != 1)}{each}. {remedy}."
         )
 
 

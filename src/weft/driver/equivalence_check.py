@@ -34,7 +34,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     config = msgspec.structs.replace(prepared.config, faults=[], balance="none", trace=False)
     loop = loop_of(prepared.pattern, microbatches_of(facts))
     place = folder.path / EQUIVALENCE
-    order = EquivalenceRequest(
+    request = EquivalenceRequest(
         config=config,
         facts=facts,
         total_steps=prepared.total_steps,
@@ -46,14 +46,14 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     try:
         # NumPy has no bfloat16, so such tensors are saved in float32.
         nbytes = sum(p.nbytes * (2 if p.dtype == "bfloat16" else 1) for p in facts.params if p.trainable)
-        make_room(place, 2 * order.steps * nbytes)
+        make_room(place, 2 * request.steps * nbytes)
         links = [dataclasses.replace(link, port=0) for link in prepared.links]
         try:
             call_all(
                 session,
                 observer,
                 "weft.runtime.equivalence.recorded_steps:take_steps",
-                msgspec.to_builtins(order),
+                msgspec.to_builtins(request),
                 links,
                 on_message=lambda _: None,
                 doing="during the equivalence check",
@@ -63,12 +63,12 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
             lost, kept = error, len(list(place.glob(f"{GRADIENTS}-*.json")))
             if not kept:
                 raise
-            order = msgspec.structs.replace(order, steps=kept)
+            request = msgspec.structs.replace(request, steps=kept)
         reply = call(
             session,
             observer,
             "weft.runtime.equivalence.comparison:compare",
-            msgspec.to_builtins(order),
+            msgspec.to_builtins(request),
             doing="in a single process, on the global batch",
             who="reference",
         )

@@ -21,7 +21,14 @@ from weft.clusters.process_monitor import STOP_S, Polled, ProcessMonitor, Stoppi
 from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
-from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
+from weft.driver.supervision.join_listener import (
+    JoinListener,
+    JoinRequest,
+    Redirect,
+    Refusal,
+    address_text,
+    reply_and_close,
+)
 from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Reservation
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
 from weft.job.references import make_task_ref
@@ -203,7 +210,7 @@ class JoinAttempt:
     def ask(self, pipe: Pipe) -> Admission | Reservation | Refusal | Redirect:
         name = "" if self.task is None else type(self.task).__name__
         try:
-            pipe.send(msgspec.to_builtins(Hello(__version__, platform.node(), name)))
+            pipe.send(msgspec.to_builtins(JoinRequest(__version__, platform.node(), name)))
             until = time.monotonic() + CONNECT_S
             while (left := until - time.monotonic()) > 0 and pipe.ready(left):
                 for message in pipe.read():
@@ -246,10 +253,10 @@ class JoinAttempt:
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
         self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
         redirector.open(pipe, place)
-        around = place.job.surroundings
+        environment = place.job.surroundings
         if self.task is not None:  # a local task instance resolves paths against this working directory
-            around = msgspec.structs.replace(around, folder="")
-        for note in self.session.restore_environment(around):
+            environment = msgspec.structs.replace(environment, folder="")
+        for note in self.session.restore_environment(environment):
             self.say(note)
         key = self.key and os.path.abspath(self.key)  # the worker uses the run's working directory
 

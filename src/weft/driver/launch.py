@@ -71,8 +71,8 @@ def start(
         if origin is not None:
             origin = msgspec.structs.replace(origin, begun_by=now)
             return continue_restarted_job(RunFolder.open(path), origin, config, session, observer, interrupts)
-        around = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
-        origin = Origin(begun_by=now, command=command, surroundings=around)
+        environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
+        origin = Origin(begun_by=now, command=command, surroundings=environment)
         folder = RunFolder.create(path)
         with folder.locked():
             try:
@@ -118,14 +118,14 @@ def resume_with(
 ) -> RunResult:
     """Resume the run in ``folder`` at the user's request. ``brings_task`` is True if a task instance was passed."""
     origin = folder.origin()
-    around = origin.surroundings
+    environment = origin.surroundings
     if brings_task:  # the instance resolves paths against this working directory
-        around = msgspec.structs.replace(around, folder="")
+        environment = msgspec.structs.replace(environment, folder="")
 
     def lead(interrupts: Interrupts) -> RunResult:
         by = msgspec.structs.replace(launch, agents=session.agents)
         known = msgspec.structs.replace(origin, resumed_by=by)
-        return continue_run(config, folder, session, observer, interrupts, known, around, notes)
+        return continue_run(config, folder, session, observer, interrupts, known, environment, notes)
 
     request = fingerprint("resume", config, str(folder.path))
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
@@ -155,13 +155,13 @@ def continue_run(
     observer: Observer,
     interrupts: Interrupts,
     origin: Origin,
-    around: ProcessEnvironment,
+    environment: ProcessEnvironment,
     notes: Sequence[str] = (),
 ) -> RunResult:
-    """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``around``."""
-    if around.folder not in ("", here()):
+    """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``."""
+    if environment.folder not in ("", here()):
         folder = RunFolder.open(folder.path.resolve())
-    notes = [*notes, *session.restore_environment(around)]
+    notes = [*notes, *session.restore_environment(environment)]
     with folder.locked(), interrupts:
         return train(config, folder, session, observer, interrupts, origin, resumes=True, notes=notes)
 

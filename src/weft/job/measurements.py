@@ -38,33 +38,33 @@ def trial_group_name(contender: int, name: str, aside: bool) -> str:
     return f"{name} ({contender})" if aside else name
 
 
-def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
-    """Normalize the step times in ``took`` to remove changes in the machine's speed between turns.
+def logs_of(timings: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
+    """Normalize the step times in ``timings`` to remove changes in the machine's speed between turns.
 
     The baseline of a turn is the mean log step time of the candidates that ran in every turn. Returns each candidate's
     log step times minus these baselines, and the baselines themselves.
     """
-    most = max(map(len, took.values()))
-    stayed = [turns for turns in took.values() if len(turns) == most]
+    most = max(map(len, timings.values()))
+    stayed = [turns for turns in timings.values() if len(turns) == most]
     pace = [statistics.fmean(map(math.log, turn)) for turn in zip(*stayed, strict=True)]
-    return {k: [math.log(s) - p for s, p in zip(turns, pace, strict=False)] for k, turns in took.items()}, pace
+    return {k: [math.log(s) - p for s, p in zip(turns, pace, strict=False)] for k, turns in timings.items()}, pace
 
 
-def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[int]:
+def remaining_candidates(timings: Sequence[Sequence[float]], turns: int) -> list[int]:
     """Return the indices of the candidates that should run another turn.
 
     The list is empty when the trial is over, because one candidate has won or ``turns`` turns have been run.
     """
-    most = max(map(len, took))
-    going = {k: each for k, each in enumerate(took) if len(each) == most}
+    most = max(map(len, timings))
+    remaining = {k: each for k, each in enumerate(timings) if len(each) == most}
     if most >= turns:
         return []
-    if most < MIN_TURNS or len(took) == 1:
-        return list(going)
-    logs, _ = logs_of(going)
+    if most < MIN_TURNS or len(timings) == 1:
+        return list(remaining)
+    logs, _ = logs_of(remaining)
     means = {k: statistics.fmean(each) for k, each in logs.items()}
     apart = sum((value - means[k]) ** 2 for k, each in logs.items() for value in each)
-    variance = apart / ((len(going) - 1) * (most - 1))
+    variance = apart / ((len(remaining) - 1) * (most - 1))
     behind = ELIMINATION_Z * math.sqrt(2 * variance / most)
     left = [k for k, mean in means.items() if mean <= min(means.values()) + behind]
     return left if len(left) > 1 else []

@@ -50,7 +50,7 @@ class RunLog:
         """Restore the totals from the events logged before the run was resumed at ``step``."""
         self.totals.restore_history(read_events(self.folder.events), step)
 
-    def tell(self, kind: str, **values: Any) -> None:
+    def emit(self, kind: str, **values: Any) -> None:
         """Log an event from the launcher itself."""
         self.on_event(Event(kind=kind, role="driver", step=self.totals.step, values=values))
 
@@ -93,7 +93,7 @@ class RunLog:
             if not self._has_write_failed:
                 self._has_write_failed = True  # set first, because the warning is written to the log too
                 what = f"Cannot write to {str(self.folder.path)!r}: {error.strerror}"
-                self.tell(
+                self.emit(
                     "warning",
                     text=(
                         f"{what}. Training continues, and its events are written once that is possible. "

@@ -33,8 +33,10 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         yield
     except OSError as error:
         size = f"{_human(nbytes)} to write, " if nbytes else ""
-        cure = remedy_for(error) or "Choose another run folder, or check the disk"
-        raise CheckpointError(f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {cure}.") from error
+        remedy = remedy_for(error) or "Choose another run folder, or check the disk"
+        raise CheckpointError(
+            f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {remedy}."
+        ) from error
 
 
 def _free_bytes(path: Path) -> int:

@@ -45,11 +45,11 @@ BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 
 def measure(handle: ProcessHandle) -> None:
     """Time the link of each pair of workers in turn, then all links at once, then each codec on all workers."""
-    order = msgspec.convert(handle.spec.payload, MeasureRequest, strict=False)
-    config, rank = order.config, handle.spec.member
+    request = msgspec.convert(handle.spec.payload, MeasureRequest, strict=False)
+    config, rank = request.config, handle.spec.member
     torch.set_num_threads(config.threads)
-    device = worker_device(order.facts, rank)
-    effort = link_benchmark.THOROUGH if order.thorough else link_benchmark.QUICK
+    device = worker_device(request.facts, rank)
+    effort = link_benchmark.THOROUGH if request.thorough else link_benchmark.QUICK
     with contextlib.ExitStack() as at_end:
         world = at_end.enter_context(open_links(handle, config, [WORLD]))[WORLD]
 
@@ -57,7 +57,7 @@ def measure(handle: ProcessHandle) -> None:
             if rank == 0:
                 handle.send({"doing": what})
 
-        for pair in order.pairs:
+        for pair in request.pairs:
             say(f"worker {pair[0]} and worker {pair[1]}")
             if rank in pair:
                 with open_links(handle, config, [pair_name(pair)]) as links:
@@ -71,9 +71,9 @@ def measure(handle: ProcessHandle) -> None:
         cores = (time.process_time() - cpu_s) / (time.perf_counter() - wall_s)
         link_load = min(1.0, cores / config.threads) if device.type == "cpu" else 0.0
         ways = []
-        for compress in order.codecs:
+        for compress in request.codecs:
             say(compress)
-            ways.append(measure_codec(compress, order, world, device, link_load))
+            ways.append(measure_codec(compress, request, world, device, link_load))
         if rank == 0:
             handle.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
@@ -84,9 +84,9 @@ def time_candidates(handle: ProcessHandle) -> None:
     As many candidates as fit in memory are loaded at once. They run in turns, so that changes in the machine's speed
     affect them equally. After each turn, rank 0 decides which candidates to keep timing.
     """
-    order, begun = msgspec.convert(handle.spec.payload, ScheduleRequest, strict=False), time.monotonic()
-    config, rank = order.config, handle.spec.member
-    among = [with_settled(order.facts, one) for one in order.contenders]
+    request, begun = msgspec.convert(handle.spec.payload, ScheduleRequest, strict=False), time.monotonic()
+    config, rank = request.config, handle.spec.member
+    among = [with_settled(request.facts, one) for one in request.contenders]
     names = [
         {group.name: trial_group_name(k, group.name, group.aside) for group in groups_of_rank(config, facts, rank)}
         for k, facts in enumerate(among)
@@ -95,39 +95,41 @@ def time_candidates(handle: ProcessHandle) -> None:
         links = at_end.enter_context(
             open_links(handle, config, dict.fromkeys(at for own in names for at in own.values()))
         )
-        device = worker_device(order.facts, rank)
+        device = worker_device(request.facts, rank)
 
         def room() -> int:
             return memory_left() if device.type == "cpu" else torch.accelerator.get_memory_info(device)[0]
 
-        left, runs, took = room(), list[Iterator[SafePoint]](), list[list[float]]()
+        left, runs, timings = room(), list[Iterator[SafePoint]](), list[list[float]]()
 
         def say(what: dict[str, Any]) -> None:
             if rank == 0:
                 handle.send(what)
 
         def in_time() -> bool:
-            return time.monotonic() - begun < order.seconds
+            return time.monotonic() - begun < request.seconds
 
         for k, (facts, own) in enumerate(zip(among, names, strict=True)):
             say({"first": k})
             own_links = {name: links[at] for name, at in own.items()}
-            runs.append(at_end.enter_context(first_steps(handle, own_links, config, facts, order.total_steps)))
-            took.append([])
+            runs.append(at_end.enter_context(first_steps(handle, own_links, config, facts, request.total_steps)))
+            timings.append([])
             next(runs[-1])  # a warm-up step
             each = (left - room()) / len(runs)
             if not all(all_gather_object(links[WORLD], in_time() and room() > MEMORY_HEADROOM * each)):
                 break
-        going = list(range(len(runs)))
-        while going:
-            say({"going": going, "turn": len(took[going[0]]) + 1})
-            for k in going if len(took[going[0]]) % 2 == 0 else reversed(going):
-                since = time.perf_counter()
-                for _ in range(order.steps):
+        remaining = list(range(len(runs)))
+        while remaining:
+            say({"remaining": remaining, "turn": len(timings[remaining[0]]) + 1})
+            for k in remaining if len(timings[remaining[0]]) % 2 == 0 else reversed(remaining):
+                turn_start = time.perf_counter()
+                for _ in range(request.steps):
                     next(runs[k])
-                took[k].append((time.perf_counter() - since) / order.steps)
-            going = all_gather_object(links[WORLD], remaining_candidates(took, order.turns) if in_time() else [])[0]
-        say({"seconds": took})
+                timings[k].append((time.perf_counter() - turn_start) / request.steps)
+            remaining = all_gather_object(
+                links[WORLD], remaining_candidates(timings, request.turns) if in_time() else []
+            )[0]
+        say({"seconds": timings})
 
 
 def report_gpus(handle: ProcessHandle) -> None:
@@ -171,59 +173,59 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
 
 
 def measure_codec(
-    compress: str, order: MeasureRequest, link: Link, device: torch.device, link_load: float
+    compress: str, request: MeasureRequest, link: Link, device: torch.device, link_load: float
 ) -> ExchangeOption:
     """Measure the encoding time, decoding time and traffic of one exchange with the codec ``compress``.
 
     The traffic is the average that the plan predicts, which includes any warm-up steps. ``link_load`` is the fraction
     of a worker's cores that a transfer occupies. That part of the transfer time cannot be hidden behind compute.
     """
-    config, facts, world = order.config, order.facts, order.config.workers
+    config, facts, world = request.config, request.facts, request.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
 
     def bytes_for(nbytes: int, world: int) -> int:
-        return all_reduce_bytes(order.transport, nbytes, world, config.collective, None, order.hosts)
+        return all_reduce_bytes(request.transport, nbytes, world, config.collective, None, request.hosts)
 
-    planned = pattern.costs.traffic(facts, config, bytes_for, order.transport)[-1]
+    planned = pattern.costs.traffic(facts, config, bytes_for, request.transport)[-1]
     bytes_sent = planned.bytes_per_step / pattern.costs.exchanges_per_step(facts, config)
     overlap_share, overlap_s = (
-        each * (1 - link_load) for each in pattern.costs.overlap(facts, config, order.transport)
+        each * (1 - link_load) for each in pattern.costs.overlap(facts, config, request.transport)
     )
     option = partial(
         ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
     )
     if compress == NONE or not (plan := CompressionPlan(compress, facts)).large:
-        return option(rounds=rounds(order, [sum(facts.gradient_bytes.values())]))
+        return option(rounds=rounds(request, [sum(facts.gradient_bytes.values())]))
     large = [(p.name, p.shape) for p in plan.large]
-    segments = benchmark.sample_segments(large, MAX_NUMEL[order.thorough])
+    segments = benchmark.sample_segments(large, MAX_NUMEL[request.thorough])
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
 
     def agree(seconds: float) -> float:
-        told = torch.tensor([seconds], dtype=torch.float64, device=device)
-        link.all_reduce([told], op="max")
-        return float(told)
+        elapsed = torch.tensor([seconds], dtype=torch.float64, device=device)
+        link.all_reduce([elapsed], op="max")
+        return float(elapsed)
 
-    took = benchmark.measure(
+    timings = benchmark.measure(
         compress,
         segments,
         world,
         dtype=getattr(torch, facts.casting.dtype),
         device=device,
         momentum=Momentum(*facts.optimizer.momentum) if facts.optimizer.momentum else None,
-        budget_s=BUDGET_S[order.thorough],
+        budget_s=BUDGET_S[request.thorough],
         agree=agree,
     )
     sums, gathered = plan.collectives()
-    arrivals = world if took.gathers else 1
+    arrivals = world if timings.gathers else 1
     return option(
-        rounds=rounds(order, sums, len(gathered)),
-        encode_s=agree(took.encode_s) * share,
-        decode_s=agree(took.decode_s) * share * arrivals,
+        rounds=rounds(request, sums, len(gathered)),
+        encode_s=agree(timings.encode_s) * share,
+        decode_s=agree(timings.decode_s) * share * arrivals,
         arrivals=arrivals,
     )
 
 
-def rounds(order: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
+def rounds(request: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
     """Count the sequential message rounds in an exchange, which determine its latency.
 
     A ring all-reduce over p workers takes 2(p-1) rounds, and a small all-reduce or an all-gather takes one. With gloo
@@ -233,5 +235,5 @@ def rounds(order: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
         sums: The size of each all-reduce, in bytes.
         gathers: The number of all-gathers.
     """
-    slots = len(sums) + gathers if order.transport in ("gloo", "nccl") else 0
-    return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (order.config.workers - 1) for n in sums)
+    slots = len(sums) + gathers if request.transport in ("gloo", "nccl") else 0
+    return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (request.config.workers - 1) for n in sums)

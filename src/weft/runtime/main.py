@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,16 +10,10 @@ import msgspec
 import torch
 
 from weft.clusters.base import MemberSpec, ProcessHandle, resolve
-from weft.comm.endpoint import Endpoint
-from weft.comm.fault_injection import Fault, FaultyLink, inject_faults
-from weft.comm.flight_recorder import recorder
-from weft.comm.link import WORLD, Link, SoloLink
-from weft.comm.regroup import GroupLink, PeerGroup
-from weft.comm.trace_spans import Spans, local_clock
-from weft.comm.tracing import TracedLink, measure_clock
+from weft.comm.link import WORLD, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
-from weft.errors import CommError, ConfigError, PeerFailed, RunFolderError
+from weft.errors import ConfigError, RunFolderError
 from weft.job import validation
 from weft.job.spec import Job
 from weft.job.task_loading import load_task, mark_private
@@ -33,14 +26,14 @@ from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import joiner_device, worker_device
 from weft.patterns.training.task_device import explaining_device_errors
 from weft.resilience import checkpoint
-from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver, joiner_resume, load_checkpoint, saving_pattern
+from weft.runtime.connections import Connections
 from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
-from weft.storage.run_folder import DATA, SPANS
+from weft.storage.run_folder import DATA
 from weft.task import Task
 
 
@@ -114,7 +107,8 @@ def find_checkpoint(handle: ProcessHandle) -> None:
     for root in handle.spec.payload["roots"]:
         other, problems = checkpoint.newest_good(Path(root))
         skipped += problems
-        found = other if found is None or (other is not None and other.step > found.step) else found
+        if found is None or (other is not None and other.step > found.step):
+            found = other
     handle.send({"skipped": skipped})
     if found is not None:
         pattern = saving_pattern(found.path, found.meta)
@@ -131,6 +125,8 @@ def work(handle: ProcessHandle) -> None:
     config = job.config
     rank = handle.spec.member
     assert job.facts is not None
+
+    # Load the task, and the state to start from.
     torch.set_num_threads(config.threads)
     device = device_of(handle.spec, job)
     task = task_of(config)
@@ -146,47 +142,19 @@ def work(handle: ProcessHandle) -> None:
         reporter.step = resume.step
     elif job.joins:
         resume = joiner_resume(job.joins)
-    groups = [g for g in pattern.groups(job.facts, config.workers) if rank in g.members or job.joins]
-    names = [g.name for g in groups if not g.frames]
-    spans: Spans | None = None
-    endpoint: Endpoint | None = None
-    is_late = handle.spec.incarnation > 0 or job.joins is not None
-    with contextlib.ExitStack() as at_end:
-        if any(g.frames for g in groups):
-            endpoint = at_end.enter_context(closing_with_reason(handle.endpoint(), is_late))
-            if config.faults and not pattern.capabilities.has_peer_collectives:
-                inject_faults(endpoint, [Fault.from_dict(f) for f in config.faults], step=lambda: reporter.step + 1)
-        links = {name: at_end.enter_context(contextlib.closing(handle.link(name))) for name in names}
-        faults = [Fault.from_dict(f) for f in config.faults]
-        if endpoint is not None and pattern.capabilities.has_peer_collectives and not is_late:
-            first_group = PeerGroup(0, tuple(range(config.workers)))
-            links[WORLD] = GroupLink(endpoint, first_group, config.deadline_s, config.collective)
-        for name, link in links.items():
-            link.traffic.on_call = recorder(name, handle.note, step=lambda: reporter.step + 1)
-        if config.trace and not is_late:
-            clock = measure_clock(links[WORLD], device, local_clock())
-            place = Path(job.run_dir) / SPANS
-            spans = Spans(place, role.name, rank, clock, lambda text: reporter.send("warning", text=text))
-            at_end.callback(spans.close)
-            links = {n: TracedLink(link, spans) for n, link in links.items()}
-        if faults:
-            links = {
-                n: FaultyLink(link, faults, step=lambda: reporter.step + 1, rank=rank) for n, link in links.items()
-            }
-            inject_task_faults(task, [f for f in faults if f.rank == rank], step=lambda: reporter.step + 1)
 
-        def form(group: PeerGroup) -> Link:
-            assert endpoint is not None
-            formed: Link = GroupLink(endpoint, group, config.deadline_s, config.collective)
-            formed.traffic.on_call = recorder(WORLD, handle.note, step=lambda: reporter.step + 1)
-            if spans is not None:
-                formed = TracedLink(formed, spans)
-            left = [fault for fault in faults if fault.step is None or fault.step > reporter.step + 1]
-            return FaultyLink(formed, left, step=lambda: reporter.step + 1, rank=rank) if left else formed
-
-        at_end.callback(reporter.close)  # report all completed steps, even after an error
+    with contextlib.ExitStack() as cleanup:
+        # Connect to the other processes.
+        connections = Connections(handle, job, pattern, reporter, device, cleanup)
+        cleanup.callback(reporter.close)  # report all completed steps, even after an error
+        if config.faults:
+            own_faults = [fault for fault in connections.faults if fault.rank == rank]
+            inject_task_faults(task, own_faults, step=connections.current_step)
+        links = connections.links
         saver.links = list(links.values())
         world = links.pop(WORLD, None) or SoloLink()
+
+        # Run the role, which yields at every safe point.
         context = Context(
             task=task,
             pattern=pattern,
@@ -206,18 +174,18 @@ def work(handle: ProcessHandle) -> None:
             stop_requested=handle.stop_requested,
             resume=resume,
             scoreboard=scoreboard_of(job, pattern, resume),
-            spans=spans,
+            spans=connections.spans,
             elastic=ElasticContext(
-                endpoint=endpoint,
+                endpoint=connections.endpoint,
                 is_joiner=job.joins is not None,
-                is_late=is_late,
-                form_link=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
-                remember=handle.keep,
-                remembered=handle.before,
+                is_late=connections.is_late,
+                form_link=connections.regroup if connections.can_regroup else None,
+                remember=handle.remember,
+                remembered=handle.remembered,
             ),
         )
         with explaining_device_errors():
-            drive(resolve(role.entry)(context), saver, world, context.scoreboard, spans)
+            drive(resolve(role.entry)(context), saver, world, context.scoreboard, connections.spans)
 
 
 def device_of(spec: MemberSpec, job: Job) -> torch.device:
@@ -237,23 +205,3 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
     if resume is not None:
         board.restore(Scores.saved_in(resume.meta))
     return board
-
-
-@contextlib.contextmanager
-def closing_with_reason(endpoint: Endpoint, is_late: bool) -> Iterator[Endpoint]:
-    """Close ``endpoint`` on exit. After an error, tell the peers the cause and whether they can continue training.
-
-    ``is_late`` is True for a process that was restarted or joined a running job. The peers always continue without such
-    a process.
-    """
-    try:
-        yield endpoint
-    except BaseException as error:
-        if isinstance(error, CommError):
-            endpoint.close(error)
-        else:
-            failure = Failure(endpoint.member, kind=type(error).__name__, message=str(error))
-            kind = CommError if failure.is_isolated(is_late) else PeerFailed
-            endpoint.close(kind(failure.cause, (endpoint.member,)))
-        raise
-    endpoint.close()

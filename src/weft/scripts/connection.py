@@ -37,7 +37,7 @@ def connect(process: Process, asked: ScriptRequest, insecure: bool, call: str) -
     rendezvous = Rendezvous(process)
     process.world = rendezvous.world
     config = make_config(request, spec.command if spec else sys.argv, rendezvous.world)
-    rendezvous.meet(config.deadline_s, insecure, call)
+    rendezvous.connect(config.deadline_s, insecure, call)
     link = rendezvous.link(torch.device("cpu"))
     patterns = all_gather_object(link, f"{config.pattern} {config.pattern_options or ''}".strip())
     if other := next((rank for rank, each in enumerate(patterns) if each != patterns[0]), 0):
@@ -58,7 +58,7 @@ def connect_later(process: Process) -> tuple[Rendezvous, Recorder]:
     assert process.spec is not None
     spec, rendezvous = process.spec, Rendezvous(process)
     config = make_config(spec.request, spec.command, rendezvous.world)
-    rendezvous.meet(config.deadline_s, False, "")
+    rendezvous.connect(config.deadline_s, False, "")
     return rendezvous, Recorder(process, RunFolder(Path(spec.folder)), config, rendezvous)
 
 

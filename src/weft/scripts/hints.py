@@ -78,8 +78,8 @@ def replacement_for(attribute: str) -> str:
 
 def hint_for(error: BaseException) -> str:
     """Return a remedy for ``error``, or "" if there is none."""
-    said = f"{type(error).__name__}: {error}"
-    return next((hint for sign, hint in HINTS.items() if re.search(sign, said, re.IGNORECASE)), "")
+    detail = f"{type(error).__name__}: {error}"
+    return next((hint for sign, hint in HINTS.items() if re.search(sign, detail, re.IGNORECASE)), "")
 
 
 def is_script_file(filename: str) -> bool:

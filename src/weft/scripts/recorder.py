@@ -70,7 +70,7 @@ class Recorder:
         if self.has_plan:
             return
         self.has_plan, spec = True, self._process.spec
-        self.tell("started", pid=os.getpid())
+        self.emit("started", pid=os.getpid())
         if self.rank:
             return
         self.config = config = msgspec.structs.replace(self.config, batch=batch, threads=torch.get_num_threads())
@@ -103,7 +103,7 @@ class Recorder:
                 "--run-dir."
             )
 
-    def tell(self, kind: str, /, **values: Any) -> None:
+    def emit(self, kind: str, /, **values: Any) -> None:
         if self.rank == 0 or kind in PER_WORKER_EVENTS:
             event = Event(kind=kind, member=self.rank, step=self.step, values=values)
             self._send({"event": msgspec.to_builtins(event, enc_hook=str)})
@@ -112,10 +112,10 @@ class Recorder:
         """Log a warning unless it was logged before. Warnings with the same nonempty ``about`` count as duplicates."""
         if (about or text) not in self._warned and (self.rank == 0 or on_any_rank):
             self._warned.add(about or text)
-            self.tell("warning", text=text, **{"once": True} if on_any_rank else {})
+            self.emit("warning", text=text, **{"once": True} if on_any_rank else {})
 
     def log(self, values: dict[str, float]) -> None:
-        self.tell("log", **values)
+        self.emit("log", **values)
 
     def add(self, step: int, report: StepReport) -> None:
         self._end_if_spent(report)
@@ -129,7 +129,7 @@ class Recorder:
         if report.bytes_sent:
             self.flush()
             self._end_if_spent(report, steps=0)
-            self.tell("ticks", first=self.step + 1, last=self.step, **sum_reports([report]))
+            self.emit("ticks", first=self.step + 1, last=self.step, **sum_reports([report]))
 
     def _end_if_spent(self, report: StepReport, steps: int = 1) -> None:
         """End a trial whose budget was used up before this step, which gave it time to log its last metrics."""
@@ -145,10 +145,10 @@ class Recorder:
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()
         if reports:
-            self.tell("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports))
+            self.emit("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports))
             if self._ticked - self._sampled >= USAGE_S:
                 self._sampled = self._ticked
-                self.tell("usage", **self._usage.sample())
+                self.emit("usage", **self._usage.sample())
 
     def close(self, error: BaseException | None) -> None:
         self.flush()

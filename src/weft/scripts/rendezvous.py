@@ -62,7 +62,7 @@ class Rendezvous:
         self.address, self.key = "127.0.0.1", ""
         self.step: Callable[[], int] = lambda: 0  # for the report on a hang
 
-    def meet(self, deadline_s: float, insecure: bool, call: str) -> None:
+    def connect(self, deadline_s: float, insecure: bool, call: str) -> None:
         """Find the other workers. ``call`` names the function that the script has called, for error messages."""
         self.deadline_s, place, handle, spec = deadline_s, self.place, self.process.handle, self.process.spec
         self.insecure = insecure or (spec is not None and spec.insecure)
@@ -70,7 +70,7 @@ class Rendezvous:
             shared, link = handle.rendezvous()
             self._store: Store = shared
             shared.deadline_s, self.address, self.key = deadline_s, link.host, link.key
-            self.hosts = [[rank] for rank in range(self.world)] if spec.is_apart else spec.hosts
+            self.hosts = [[rank] for rank in range(self.world)] if spec.is_virtual_network else spec.hosts
         if place is None or self.world == 1:
             return
         self.address = place.address(os.environ)
@@ -130,7 +130,7 @@ class Rendezvous:
         if self.process.spec is not None and self.process.spec.bytes_per_s:
             link.pace(self.process.spec.bytes_per_s)
         if self.process.handle is not None:
-            link.traffic.on_call = recorder(f"link {number}", self.process.handle.note, lambda: self.step() + 1)
+            link.traffic.on_call = recorder(f"link {number}", self.process.handle.record_call, lambda: self.step() + 1)
         return link
 
     def _choose_transport(self, device: torch.device, messages: bool) -> str:

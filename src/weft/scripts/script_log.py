@@ -89,10 +89,10 @@ class ScriptLog(RunLog):
         # Weft cannot tell where an unmodified script resumes, so its steps continue the count.
         ticks = (e.step for e in read_events(folder.events) if e.kind == "ticks")
         self._offset = self.totals.step = max(ticks, default=0) if begin.start == "unknown" else 0
-        self.tell("plan", text=f"{begin.plan.task} x {begin.plan.pattern}", is_attached=begin.start != "unknown")
+        self.emit("plan", text=f"{begin.plan.task} x {begin.plan.pattern}", is_attached=begin.start != "unknown")
         if is_again and begin.start != "checkpoint":
             reason = "the script had saved nothing" if begin.start == "over" else "the script was started again"
-            self.tell("restarted", attempt=1, from_step=self._offset, lost_steps=0, reason=reason)
+            self.emit("restarted", attempt=1, from_step=self._offset, lost_steps=0, reason=reason)
         for event in early:
             self.on_event(msgspec.structs.replace(event, time=time.time()))
 
@@ -125,9 +125,9 @@ class ScriptLog(RunLog):
                 self.result = self._result(self.begin)
                 with contextlib.suppress(RunFolderError):  # the log has warned of the disk
                     self.folder.write(RESULT, self.result.as_json())
-                self.tell("finished", seconds=self.result.seconds, metrics=self.logged)
+                self.emit("finished", seconds=self.result.seconds, metrics=self.logged)
             elif isinstance(error, KeyboardInterrupt | Interrupted):
-                self.tell("stopped", reason="asked to")
+                self.emit("stopped", reason="asked to")
             elif not self.totals.failures:
                 values = {"cause": f"{type(error).__name__}: {error}", "traceback": ""}
                 self.on_event(Event(kind="failed", member=0, step=self.totals.step, values=values))

@@ -76,7 +76,7 @@ class ScriptModel(PeerModel):
     All workers report the same weight, because their gradients are already scaled by their local batch sizes.
     """
 
-    def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, tell: Callable[..., None]) -> None:
+    def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, emit: Callable[..., None]) -> None:
         ctx = Context(
             task=cast(Any, None),  # exchanges never use the task
             pattern=registry.build(config.pattern, config.pattern_options),
@@ -88,7 +88,7 @@ class ScriptModel(PeerModel):
             device=next(model.parameters()).device,
             link=link,
             stop_requested=lambda: False,
-            emit=tell,
+            emit=emit,
         )
         super().__init__(ctx)
         self.set_model(model, "the script")

@@ -30,15 +30,15 @@ class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
         ``where`` names the source of ``other`` in the error message.
         """
-        said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
-        for name in said.keys() - {"options"}:
+        given = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
+        for name in given.keys() - {"options"}:
             own, theirs = self._meaning(name), other._meaning(name)
             if own not in (None, theirs):
                 raise ConfigError(
                     f"{name} is set to {own!r} in the launch command, but to {theirs!r} in {where}. Remove one "
                     "of the two settings."
                 )
-        return msgspec.structs.replace(self, **said)
+        return msgspec.structs.replace(self, **given)
 
     def _meaning(self, name: str) -> object:
         from weft.patterns import registry
@@ -69,7 +69,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         budget: A limit on "seconds", "steps" or "examples", after which the launcher ends the script.
         outputs: A folder that receives the script's output files in place of the working directory.
         is_verified: Whether the script has passed the equivalence check.
-        is_apart: Whether the workers share a machine, but communicate as if each had its own.
+        is_virtual_network: Whether the workers share a machine, but communicate as if each had its own.
         bytes_per_s: A limit on the sending rate of Weft's links, or 0.
     """
 
@@ -86,7 +86,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     outputs: str = ""
     trial: TrialSettings | None = None
     is_verified: bool = False
-    is_apart: bool = False
+    is_virtual_network: bool = False
     bytes_per_s: float = 0.0
 
     # The supervisor fills in the rest.

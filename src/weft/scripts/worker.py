@@ -37,7 +37,7 @@ def main(handle: ForkedProcessHandle) -> None:
     address, port = store.get("master").decode().split()
     os.environ.update(spec.environment | thread_variables(spec, rank))
     variables = torchrun_variables(spec, rank, address, port)
-    if "GLOO_SOCKET_IFNAME" not in os.environ or spec.is_apart:
+    if "GLOO_SOCKET_IFNAME" not in os.environ or spec.is_virtual_network:
         variables["GLOO_SOCKET_IFNAME"] = interface_of(link.host) or "lo"
     process.set_variables(variables)
 

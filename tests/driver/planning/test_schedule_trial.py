@@ -209,8 +209,8 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
     assert after.tried_s == 2.0
     assert after.config.measured is not None
     assert after.config.measured.pipeline == settled_in(after)
-    assert after.news is not None
-    assert after.news["pipeline"] == msgspec.to_builtins(settled_in(after))
+    assert after.new_measurements is not None
+    assert after.new_measurements["pipeline"] == msgspec.to_builtins(settled_in(after))
     why = pattern.resolver.choices(after.facts, after.config, "shm")["schedule"]
     assert why.startswith(f"{names[-1]}")
     assert "step time in a trial before the run: 2 s" in why

@@ -159,11 +159,11 @@ def asked(member: int, number: int, step: int, ended: bool, what: str = "all_red
 
 
 def hang(
-    *answers: ProcessSnapshot, missing: int = 1, failed: tuple[int, ...] = (0,), kind: str = "DeadlineExceeded"
+    *snapshots: ProcessSnapshot, missing: int = 1, failed: tuple[int, ...] = (0,), kind: str = "DeadlineExceeded"
 ) -> Hang:
     failures = [Failure(m, kind=kind, message="late", blames=(missing,)) for m in failed]
     blamed = Failure(missing, kind=kind, message="late")
-    return Hang(blamed, failures, {a.member: a for a in answers}, 5.0, {0: 3, 1: 3}, {0: 0.1, 1: 4.0})
+    return Hang(blamed, failures, {a.member: a for a in snapshots}, 5.0, {0: 3, 1: 3}, {0: 0.1, 1: 4.0})
 
 
 @pytest.mark.parametrize(

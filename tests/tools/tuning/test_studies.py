@@ -38,7 +38,7 @@ from weft.tasks.digits import DigitsMLP
 from weft.tools.tuning.results import PAGE, Study, Trial
 from weft.tools.tuning.runner import train
 from weft.tools.tuning.storage import JOURNAL, Storage
-from weft.tools.tuning.watcher import Watcher
+from weft.tools.tuning.watcher import SearchWatcher
 
 SPACE = {"lr": (1e-3, 0.3, "log"), "momentum": (0, 0.9)}
 SHORT: dict[str, Any] = {"steps": 20, "dtype": "float64", "parallel": 1}
@@ -180,7 +180,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
     words = "-m weft tune stalls.py:Stalls --space lr=0.01..0.2 --trials 3 --steps 40 --dtype float64 --no-halving --parallel 1"
     with subprocess.Popen([sys.executable, *words.split(), "--study", where], cwd=tmp_path) as first:
 
-        class Kills(Watcher):
+        class Kills(SearchWatcher):
             def on_end(self, trial: Trial) -> None:
                 if trial.number == 1:
                     os.kill(
@@ -214,7 +214,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("signals", [1, 2])
 def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
-    class Stops(Watcher):
+    class Stops(SearchWatcher):
         left = signals
 
         def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Any) -> None:
@@ -270,7 +270,7 @@ def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path
 
             return torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
 
-    class Opens(Watcher):
+    class Opens(SearchWatcher):
         def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Any) -> None:
             if sum(trial.state == "failed" for trial in trials) >= 6:
                 gate.touch()

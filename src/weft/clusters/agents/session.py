@@ -302,7 +302,7 @@ class AgentSession(Session):
     def use_namespaces(self, namespaces: Sequence[NetworkNamespace]) -> None:
         """Place this machine's future processes in the given network namespaces, round-robin."""
         self.fork_server.send({"do": "namespaces", "namespaces": namespaces})
-        self.apart = True
+        self.is_virtual_network = True
 
     def abort(self) -> None:
         """Make ``poll`` raise, after which the session must be closed. This is safe to call from any thread."""
@@ -375,4 +375,6 @@ class LocalSession(AgentSession):
 
     def reuse(self, preload: Sequence[str]) -> bool:
         """Prepare the session for another run. Return False if it cannot be reused and must be closed."""
+        self.is_virtual_network = False
+        self.runs_trials = False
         return self.fork_server.reset() and self.fork_server.wake(preload)

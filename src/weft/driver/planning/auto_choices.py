@@ -113,8 +113,8 @@ def measure(
 class Resolved:
     """A run's config, facts and pattern after its "auto" settings were resolved.
 
-    ``choice`` describes the chosen compression codec for the plan, and is empty if none had to be chosen. ``news``
-    holds any new measurements, to be written to the event log.
+    ``choice`` describes the chosen compression codec for the plan, and is empty if none had to be chosen.
+    ``new_measurements`` are written to the event log.
     """
 
     config: Config
@@ -122,7 +122,7 @@ class Resolved:
     pattern: Pattern
     speed: LinkSpeed | None
     choice: str = ""
-    news: dict[str, Any] | None = None
+    new_measurements: dict[str, Any] | None = None
     is_new: bool = False  # the pipeline schedule was chosen now rather than restored
     tried_s: float = 0.0  # step time measured in a trial, or 0 if there was none
 
@@ -218,9 +218,9 @@ def resolve(
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
     resolved = _apply_measured(config, facts, link, measured, how)
-    news = msgspec.to_builtins(resolved.config.measured)
-    news["ways"] = msgspec.to_builtins(results.ways)
-    return dataclasses.replace(resolved, news=news)
+    new_measurements = msgspec.to_builtins(resolved.config.measured)
+    new_measurements["ways"] = msgspec.to_builtins(results.ways)
+    return dataclasses.replace(resolved, new_measurements=new_measurements)
 
 
 def representative_pairs(
@@ -263,7 +263,7 @@ def _apply_measured(
     facts = replace(facts, speed=speed)
 
     # Choose the pipeline schedule, or restore the saved one.
-    news = None
+    new_measurements = None
     if facts.pipeline is not None:
         measured = measured or Measurements(world=link.world, transport=link.transport)
         pipeline = replace(facts.pipeline, speeds=measured.neighbours)
@@ -271,15 +271,15 @@ def _apply_measured(
         assert facts.pipeline is not None
         if facts.pipeline.settled != measured.pipeline:
             measured = replace(measured, pipeline=facts.pipeline.settled)
-            news = msgspec.to_builtins(measured)
+            new_measurements = msgspec.to_builtins(measured)
     return Resolved(
         config=replace(config, measured=measured),
         facts=facts,
         pattern=pattern,
         speed=speed,
         choice=choice,
-        news=news,
-        is_new=news is not None,
+        new_measurements=new_measurements,
+        is_new=new_measurements is not None,
     )
 
 

@@ -24,20 +24,20 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
         return config, []
     every = config.eval_every or eval_interval(config, facts, pattern, total)
     how = "" if config.eval_every else ", chosen for this run's length; change it with --eval-every"
-    said = {"evaluation": f"every {every} step{'s' * (every != 1)}{how}"}
+    rows = {"evaluation": f"every {every} step{'s' * (every != 1)}{how}"}
     if keep:
-        said["best"] = (
+        rows["best"] = (
             f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is also kept"
         )
     if stop:
-        said["early stopping"] = describe_early_stopping(stop, (total - 1) // every)
+        rows["early stopping"] = describe_early_stopping(stop, (total - 1) // every)
         if not keep:
-            said["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
+            rows["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
     if facts.schedule_metric:
-        said["learning rate"] = (
+        rows["learning rate"] = (
             f"the scheduler steps after each evaluation, using the validation {facts.schedule_metric}"
         )
-    return msgspec.structs.replace(config, eval_every=every), [f"{what}: {text}" for what, text in said.items()]
+    return msgspec.structs.replace(config, eval_every=every), [f"{what}: {text}" for what, text in rows.items()]
 
 
 def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) -> int:

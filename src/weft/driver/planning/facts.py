@@ -32,7 +32,9 @@ def learn_facts(
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
-        facts = msgspec.structs.replace(facts, between_hosts=session.spans_hosts or session.apart, hosts=hosts)
+        facts = msgspec.structs.replace(
+            facts, between_hosts=session.spans_hosts or session.is_virtual_network, hosts=hosts
+        )
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):
             return completed, facts
@@ -48,7 +50,7 @@ def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: l
         "weft.runtime.benchmark:report_gpus",
         {"config": msgspec.to_builtins(config), "hosts": hosts},
         [LinkSpec("tcp", config.workers, config.deadline_s)],
-        lambda told: found.extend(told["gpus"]),
+        lambda message: found.extend(message["gpus"]),
         "while looking for its GPU",
     )
     return all(found) and len(set(found)) == config.workers

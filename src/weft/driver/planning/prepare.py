@@ -45,7 +45,7 @@ class Prepared:
     links: list[LinkSpec]  # the first one connects all workers
     total_steps: int
     saving: Saving
-    news: dict[str, Any] | None = None  # new measurements, for the event log
+    new_measurements: dict[str, Any] | None = None  # new measurements, for the event log
     warnings: Sequence[str] = ()  # reported when the run starts
     equal: Equivalence | None = None  # the result of the equivalence check, if requested
 
@@ -250,6 +250,6 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
         links=links,
         total_steps=total,
         saving=saving,
-        news=resolved.news,
+        new_measurements=resolved.new_measurements,
         warnings=warnings,
     )

@@ -89,17 +89,17 @@ def decide(
     until = time.monotonic() + (
         NO_END_S if resolved.pattern.placement.trial_mode == "always" else TRIAL_FRACTION * steps * step_s
     )
-    took: dict[int, list[float]] = {}  # each candidate's step time in each turn
+    timings: dict[int, list[float]] = {}  # each candidate's step time in each turn
     waiting, alone, longest = list(range(len(contenders))), False, 0.0
     each, turns = math.ceil(TURN_S / step_s) if step_s else 1, MAX_TURNS if len(contenders) > 1 else MIN_TURNS
 
     def say(kind: str, text: str) -> None:
         observer.on_event(Event(kind=kind, role="driver", values={"text": text}))
 
-    while waiting and (not took or time.monotonic() + longest <= until):
+    while waiting and (not timings or time.monotonic() + longest <= until):
         begun = time.monotonic()
         among = waiting[:1] if alone else waiting
-        order = ScheduleRequest(
+        request = ScheduleRequest(
             config=resolved.config,
             facts=resolved.facts,
             contenders=[contenders[k] for k in among],
@@ -109,7 +109,7 @@ def decide(
             seconds=until - begun,
         )
         try:
-            found = try_out(resolved, order, links_of, session, observer)
+            found = try_out(resolved, request, links_of, session, observer)
         except (MemberFailed, DeadlineExceeded) as error:
             if len(among) > 1:  # separate trials show which candidate fails
                 say("trying", f"trying each candidate separately, because they failed together: {error}")
@@ -123,62 +123,64 @@ def decide(
                 f"{error}",
             )
             found = []
-        took |= zip(among, found, strict=False)
+        timings |= zip(among, found, strict=False)
         longest = max(longest, time.monotonic() - begun)
         waiting = waiting[max(1, len(found)) :]
-    return with_choice(resolved, contenders, steps_of(took))
+    return with_choice(resolved, contenders, steps_of(timings))
 
 
 def try_out(
-    resolved: Resolved, order: ScheduleRequest, links_of: LinksOf, session: Session, observer: Observer
+    resolved: Resolved, request: ScheduleRequest, links_of: LinksOf, session: Session, observer: Observer
 ) -> list[list[float]]:
     """Run one trial, and return each candidate's step time in each turn.
 
     If the candidates do not all fit in memory together, only the first few are timed.
     """
-    took: list[list[float]] = []
-    told: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
+    timings: list[list[float]] = []
+    last_shown: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
 
-    def say(going: Sequence[int], what: str) -> None:
-        text = f"trying {', '.join(resolved.pattern.placement.describe(order.contenders[k]) for k in going)}: {what}"
+    def say(remaining: Sequence[int], what: str) -> None:
+        text = (
+            f"trying {', '.join(resolved.pattern.placement.describe(request.contenders[k]) for k in remaining)}: {what}"
+        )
         observer.on_event(Event(kind="trying", role="driver", values={"text": text}))
 
-    def hear(said: dict[str, Any]) -> None:
-        nonlocal told
-        if "first" in said:
-            say([said["first"]], "first step")
-        elif "going" in said:
-            if said["going"] != told[0] or time.monotonic() > told[1] + PROGRESS_S:
-                told = said["going"], time.monotonic()
-                say(said["going"], f"timing round {said['turn']} of at most {order.turns}")
+    def on_message(message: dict[str, Any]) -> None:
+        nonlocal last_shown
+        if "first" in message:
+            say([message["first"]], "first step")
+        elif "remaining" in message:
+            if message["remaining"] != last_shown[0] or time.monotonic() > last_shown[1] + PROGRESS_S:
+                last_shown = message["remaining"], time.monotonic()
+                say(message["remaining"], f"timing round {message['turn']} of at most {request.turns}")
         else:
-            took.extend(said["seconds"])
+            timings.extend(message["seconds"])
 
     call_all(
         session,
         observer,
         "weft.runtime.benchmark:time_candidates",
-        msgspec.to_builtins(order),
-        trial_links(resolved, order, links_of),
-        hear,
+        msgspec.to_builtins(request),
+        trial_links(resolved, request, links_of),
+        on_message,
         doing=(
-            f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never "
+            f"in a trial of {', '.join(map(resolved.pattern.placement.describe, request.contenders))} (-o trial=never "
             "disables trials)"
         ),
         silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
     )
-    return took
+    return timings
 
 
-def trial_links(resolved: Resolved, order: ScheduleRequest, links_of: LinksOf) -> list[LinkSpec]:
+def trial_links(resolved: Resolved, request: ScheduleRequest, links_of: LinksOf) -> list[LinkSpec]:
     """Return the links needed to time all candidate schedules in one set of workers.
 
     The candidates share one link per process group, with enough buffer space for all of them. Links for background
     communication (``aside``) are not shared.
     """
     links: dict[Any, LinkSpec] = {}
-    for k, one in enumerate(order.contenders):
-        for link in links_of(resolved.pattern, with_settled(order.facts, one), resolved.speed):
+    for k, one in enumerate(request.contenders):
+        for link in links_of(resolved.pattern, with_settled(request.facts, one), resolved.speed):
             name = trial_group_name(k, link.group, link.aside)
             before = links.get((name, link.members))
             nbytes = link.nbytes + (before.nbytes if before else 0)
@@ -189,22 +191,23 @@ def trial_links(resolved: Resolved, order: ScheduleRequest, links_of: LinksOf) -
 # -- statistics
 
 
-def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
+def steps_of(timings: Mapping[int, Sequence[float]]) -> dict[int, float]:
     """Return each candidate's seconds per step, adjusted for changes in the machine's speed during the trial."""
-    logs, pace = logs_of(took)
+    logs, pace = logs_of(timings)
     usual = statistics.median(pace)
     return {k: math.exp(usual + statistics.fmean(turns)) for k, turns in logs.items()}
 
 
 def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], seconds: Mapping[int, float]) -> Resolved:
     """Return a copy of ``resolved`` that uses the fastest candidate. ``seconds`` holds the step times by index."""
-    order = sorted(seconds, key=seconds.__getitem__)
-    said = [
-        format_time(seconds[order[0]]),
-        *(f"{resolved.pattern.placement.describe(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
+    request = sorted(seconds, key=seconds.__getitem__)
+    descriptions = [
+        format_time(seconds[request[0]]),
+        *(f"{resolved.pattern.placement.describe(contenders[k])} {format_time(seconds[k])}" for k in request[1:]),
     ]
-    first = contenders[order[0]]
-    settled = msgspec.structs.replace(first, why=f"step time in a trial before the run: {'; '.join(said)}; {first.why}")
+    first = contenders[request[0]]
+    why = f"step time in a trial before the run: {'; '.join(descriptions)}; {first.why}"
+    settled = msgspec.structs.replace(first, why=why)
     measured = resolved.config.measured
     assert measured is not None  # a chosen pipeline is always recorded
     measured = msgspec.structs.replace(measured, pipeline=settled)
@@ -212,6 +215,6 @@ def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], second
         resolved,
         config=msgspec.structs.replace(resolved.config, measured=measured),
         facts=with_settled(resolved.facts, settled),
-        news={**(resolved.news or {}), **msgspec.to_builtins(measured)},
-        tried_s=seconds[order[0]],
+        new_measurements={**(resolved.new_measurements or {}), **msgspec.to_builtins(measured)},
+        tried_s=seconds[request[0]],
     )

@@ -69,7 +69,7 @@ def pick_transport(
     place = pick_cluster(config.cluster)
     transport, why = (config.link, "requested") if config.link != cost.AUTO else place.default_transport(world, device)
     place.check(transport)
-    if session.apart and config.link == cost.AUTO and world > 1:
+    if session.is_virtual_network and config.link == cost.AUTO and world > 1:
         return "gloo", "workers communicate over a network"
     if session.is_local:
         return transport, why

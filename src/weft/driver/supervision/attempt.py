@@ -26,7 +26,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt
-from weft.driver.supervision.join_listener import Hello
+from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Run:
+class SupervisedRun:
     """The state shared by all attempts of a run."""
 
     prepared: Prepared
@@ -75,7 +75,9 @@ class Attempt:
     is the time at which the previous attempt failed, if it did.
     """
 
-    def __init__(self, run: Run, number: int, found: NewestCheckpoint | None, failed_s: float | None = None) -> None:
+    def __init__(
+        self, run: SupervisedRun, number: int, found: NewestCheckpoint | None, failed_s: float | None = None
+    ) -> None:
         prepared = run.prepared
         config = run.prepared.config
         roles = prepared.pattern.roles(config.workers)
@@ -112,7 +114,7 @@ class Attempt:
             self.handle,
             interrupts=run.interrupts,
             deadline_s=config.deadline_s,
-            kills_frozen=run.limit.recovers or bool(config.restarts) or run.session.runs_trials,
+            kills_frozen=run.limit.recovers or bool(config.restarts),
             tolerates=self.tolerates,
         )
         self.log = run.log
@@ -150,14 +152,14 @@ class Attempt:
                 self.replace_process(event)
             case ListenAddresses(addresses):
                 self.admit_joiners(addresses)
-            case (Hello() as hello, JoinedWorker() as joined):
+            case (JoinRequest() as hello, JoinedWorker() as joined):
                 self.monitor.add(joined.member, joined.role)
-                self.log.tell("joined", member=joined.member, host=hello.host)
+                self.log.emit("joined", member=joined.member, host=hello.host)
             case Stopping():
                 text = "Stopping at the next safe step and saving a checkpoint."
                 if not self.run.interrupts.once:
                     text += " Press Ctrl-C again to stop immediately."
-                self.log.tell("warning", text=text)
+                self.log.emit("warning", text=text)
             case Polled():
                 self.after_poll()
 
@@ -170,7 +172,7 @@ class Attempt:
             return  # the run itself does not stop
         self.log.on_event(event)
         if event.kind == "ticks" and self.failed_s is not None:
-            self.log.tell("recovered", seconds=time.monotonic() - self.failed_s)
+            self.log.emit("recovered", seconds=time.monotonic() - self.failed_s)
             self.failed_s = None
 
     def on_exit(self, exited: Exited) -> None:
@@ -180,7 +182,7 @@ class Attempt:
             self.finished_at = min(self.finished_at, time.monotonic())
         server = self.run.join_server
         if server is not None and exited.member in server.left:
-            self.log.tell("left", member=exited.member, cause="it was asked to leave")
+            self.log.emit("left", member=exited.member, cause="it was asked to leave")
 
     def tolerates(self, failure: Failure) -> bool:
         """Return True if training can continue without the failed process."""
@@ -201,7 +203,7 @@ class Attempt:
 
     def replace_process(self, failure: Failure) -> None:
         """Schedule the restart of a process that training continues without, where that is allowed."""
-        self.log.tell("left", member=failure.member, role=failure.role, cause=failure.cause)
+        self.log.emit("left", member=failure.member, role=failure.role, cause=failure.cause)
         limit = self.run.limit
         step = self.log.totals.step
         if limit.recovers and failure.signal and not limit.can_respawn(failure) and self.run.join_server is None:
@@ -216,7 +218,7 @@ class Attempt:
                 f"{failure.role.capitalize()} {failure.member} {RestartBudget.TOO_OFTEN}. It is not restarted, and "
                 "training continues without it."
             )
-            self.log.tell("warning", text=text)
+            self.log.emit("warning", text=text)
 
     def admit_joiners(self, addresses: dict[int, tuple[str, int]]) -> None:
         """Start accepting join requests, now that the processes have reported their addresses."""
@@ -224,7 +226,7 @@ class Attempt:
         assert server is not None
         offer = offer_of(self.job, self.members, addresses, self.found, self.run.folder, self.count)
         server.open(offer)
-        self.log.tell("open", address=server.address, most=server.most, key=self.job.config.key)
+        self.log.emit("open", address=server.address, most=server.most, key=self.job.config.key)
 
     def count(self, role: str) -> int:
         return list(self.monitor.alive.values()).count(role)

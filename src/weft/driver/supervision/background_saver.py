@@ -52,7 +52,7 @@ class BackgroundSaver(contextlib.ExitStack):
             if not getattr(prepared.pattern, "privacy", None):  # a copy would not know the budget that is spent later
                 self._news = self.enter_context(
                     contextlib.closing(HostCopy(session, prepared, folder, self.slots))
-                ).news
+                ).pending_events
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
         self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
@@ -76,7 +76,7 @@ class BackgroundSaver(contextlib.ExitStack):
         """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
         while self._news:
             kind, values = self._news.popleft()
-            self.log.tell(kind, **values)
+            self.log.emit(kind, **values)
         if self._job is not None and not self._job.done():
             return None
         saved = self._collect()
@@ -106,7 +106,7 @@ class BackgroundSaver(contextlib.ExitStack):
             if not has_warned:
                 has_warned = True
                 text = f"The checkpoint of step {snapshot.step} exists only in memory. Waiting up to {wait_s:g} s"
-                self.log.tell("warning", text=f"{text} for the disk. Free some space now.")
+                self.log.emit("warning", text=f"{text} for the disk. Free some space now.")
             self.log.on_idle()
             time.sleep(RETRY_S)
 
@@ -129,7 +129,7 @@ class BackgroundSaver(contextlib.ExitStack):
                 return summary_of(str(path), manifest.step, manifest.world, manifest.meta)
             except CheckpointError as error:
                 skipped.append(error.message)
-                self.log.tell("warning", text=skipped_warning(error.message))
+                self.log.emit("warning", text=skipped_warning(error.message))
         if snapshot is not None:
             return summary_of(slot, snapshot.step, snapshot.world, snapshot.meta)
         if skipped:
@@ -162,7 +162,7 @@ class BackgroundSaver(contextlib.ExitStack):
             return None
         (saved, problems), self._job = self._job.result(), None
         for where in problems.keys() - self._problems.keys():
-            self.log.tell("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
+            self.log.emit("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
         self._problems = problems
         if saved is not None:
             self._cost_s = saved.seconds

@@ -45,10 +45,10 @@ def failed_attempt(monitor: ProcessMonitor) -> FailedAttempt | None:
         hang = Hang(
             missing=culprit,
             failures=monitor.record.failures,
-            answers=monitor.snapshots,
+            snapshots=monitor.snapshots,
             deadline_s=monitor.deadline_s,
             steps={member: step for member, (_, step) in monitor.last_events.items()},
-            heard_s={member: now - when for member, (when, _) in monitor.last_events.items()},
+            silent_s={member: now - when for member, (when, _) in monitor.last_events.items()},
             roles=monitor.roles,
         )
     return FailedAttempt(culprit, monitor.record.failures, hang, min(monitor.failed_at, now))
@@ -64,8 +64,8 @@ def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
     try:
         (folder.path / HANG).write_text(failed.hang.page())
     except OSError as error:
-        log.tell("warning", text=f"Cannot write {HANG} in {str(folder.path)!r}: {error.strerror}.")
-    log.tell("warning", text=f"{failed.hang.line()}. For details, see {folder.path / HANG}")
+        log.emit("warning", text=f"Cannot write {HANG} in {str(folder.path)!r}: {error.strerror}.")
+    log.emit("warning", text=f"{failed.hang.line()}. For details, see {folder.path / HANG}")
 
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
@@ -86,6 +86,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         "\n".join(lines),
         member=first.member,
         cause=first.cause,
+        signal=first.signal,
         # a secondary failure's traceback only shows a waiting process
         traceback="" if first.is_secondary else for_user(first.traceback),
         page="" if hang is None else hang.page(),

@@ -83,16 +83,16 @@ class Hang:
     Attributes:
         missing: The failure of the process that the others were waiting for.
         steps: The last step that each process reported.
-        heard_s: The seconds since each process's last event.
+        silent_s: The seconds since each process's last event.
         roles: The role of each process.
     """
 
     missing: Failure
     failures: Sequence[Failure]
-    answers: Mapping[int, ProcessSnapshot]
+    snapshots: Mapping[int, ProcessSnapshot]
     deadline_s: float
     steps: Mapping[int, int]
-    heard_s: Mapping[int, float]
+    silent_s: Mapping[int, float]
     roles: Mapping[int, str] = field(default_factory=dict)
 
     def _name(self, member: int) -> str:
@@ -101,7 +101,7 @@ class Hang:
     @property
     def call(self) -> LastCall | None:
         """The collective call that the other processes were in when they failed."""
-        waiting = [a.call for m, a in sorted(self.answers.items()) if a.call and not a.call.ended and self._failed(m)]
+        waiting = [a.call for m, a in sorted(self.snapshots.items()) if a.call and not a.call.ended and self._failed(m)]
         return next((call for call in waiting if call is not None), None)
 
     def _failed(self, member: int) -> Failure | None:
@@ -110,28 +110,28 @@ class Hang:
     def _frames(self, member: int) -> list[Frame]:
         if failure := self._failed(member):
             return frames_in(failure.traceback, innermost_first=False)
-        answer = self.answers.get(member)
-        return frames_in(answer.stack) if answer is not None else []
+        snapshot = self.snapshots.get(member)
+        return frames_in(snapshot.stack) if snapshot is not None else []
 
     def line(self) -> str:
         """Return a one-line summary of what the process that the others were waiting for is doing."""
-        m, answer = self.missing.member, self.answers.get(self.missing.member)
+        m, snapshot = self.missing.member, self.snapshots.get(self.missing.member)
         who = self._name(m).capitalize()
         if self._failed(m) is not None:
-            return f"{who} reported the error first, in {_call(answer)}"
-        if answer is None:
+            return f"{who} reported the error first, in {_call(snapshot)}"
+        if snapshot is None:
             return f"{who} did not respond, because its host or its supervising process cannot be reached"
-        if answer.is_stopped:
-            return f"{who} (process {answer.pid}) is {STATES[answer.state]}{_last(answer)}"
-        if answer.state in ("X", "Z"):
-            return f"{who} had already exited{_last(answer)}"
+        if snapshot.is_stopped:
+            return f"{who} (process {snapshot.pid}) is {STATES[snapshot.state]}{_last(snapshot)}"
+        if snapshot.state in ("X", "Z"):
+            return f"{who} had already exited{_last(snapshot)}"
         frames = self._frames(m)
         users = next((f for f in frames if f.is_users), None)
-        if answer.ended_s is None and answer.call is not None and users is None:
-            return f"{who} has been in {_call(answer)} for {answer.began_s:.1f} s"
+        if snapshot.ended_s is None and snapshot.call is not None and users is None:
+            return f"{who} has been in {_call(snapshot)} for {snapshot.began_s:.1f} s"
         if (at := users or next(iter(frames), None)) is None:
-            doing = STATES.get(answer.state, "alive")
-            return f"{who} (process {answer.pid}) did not respond; it is {doing}{_last(answer)}"
+            doing = STATES.get(snapshot.state, "alive")
+            return f"{who} (process {snapshot.pid}) did not respond; it is {doing}{_last(snapshot)}"
         source = f": {at.source}" if at.source else ""
         return f"{who} is at {at}{source}"
 
@@ -143,24 +143,24 @@ class Hang:
                 f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
                 f"{call.what} (step {call.step}), within {self.deadline_s:g} s"
             )
-        order = [m, *(k for k in sorted({*self.answers, *self.steps}) if k != m)]
+        order = [m, *(k for k in sorted({*self.snapshots, *self.steps}) if k != m)]
         parts = [title, self.line() + ".", *(self._member(k) for k in order), "What to do: " + self.advice()]
         return "\n\n".join(parts) + "\n"
 
     def _member(self, member: int) -> str:
-        answer, failure = self.answers.get(member), self._failed(member)
-        heard = f"last seen {self.heard_s[member]:.1f} s ago" if member in self.heard_s else "never seen"
-        if answer is None or answer.call is None:
-            heard += f", after step {self.steps.get(member, 0)}"
+        snapshot, failure = self.snapshots.get(member), self._failed(member)
+        last_seen = f"last seen {self.silent_s[member]:.1f} s ago" if member in self.silent_s else "never seen"
+        if snapshot is None or snapshot.call is None:
+            last_seen += f", after step {self.steps.get(member, 0)}"
         state = "did not respond"
         if failure is not None:
             state = f"failed with {failure.kind}" if failure.kind else failure.cause
-        elif answer is not None:
-            state = STATES.get(answer.state, "alive")
-        pid = f" (process {answer.pid})" if answer is not None else ""
-        lines = [f"{self._name(member)}{pid}: {state}; {heard}"]
-        if answer is not None and answer.call is not None:
-            lines.append(f"  last call: {_call(answer)}{_since(answer)}")
+        elif snapshot is not None:
+            state = STATES.get(snapshot.state, "alive")
+        pid = f" (process {snapshot.pid})" if snapshot is not None else ""
+        lines = [f"{self._name(member)}{pid}: {state}; {last_seen}"]
+        if snapshot is not None and snapshot.call is not None:
+            lines.append(f"  last call: {_call(snapshot)}{_since(snapshot)}")
         frames = self._frames(member)
         if failure is not None and failure.blames:  # the process was only waiting, so hide the link's internals
             frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
@@ -182,7 +182,7 @@ class Hang:
         In a correct run, all ranks make a group's k-th call in the same training step, and a later call never belongs
         to an earlier step.
         """
-        newest = [(k, a.call) for k, a in sorted(self.answers.items()) if a.call is not None]
+        newest = [(k, a.call) for k, a in sorted(self.snapshots.items()) if a.call is not None]
         for (k, one), (other_k, other) in itertools.combinations(newest, 2):
             calls, steps = one.number - other.number, one.step - other.step
             if one.group == other.group and ((calls == 0 and steps != 0) or calls * steps < 0):
@@ -190,7 +190,7 @@ class Hang:
         return None
 
     def advice(self) -> str:
-        m, answer, call = self.missing.member, self.answers.get(self.missing.member), self.call
+        m, snapshot, call = self.missing.member, self.snapshots.get(self.missing.member), self.call
         if pair := self._out_of_step():
             one, other = (f"{self._name(k)} made its call {c.number} in step {c.step}" for k, c in pair)
             return (
@@ -203,17 +203,17 @@ class Hang:
                 "anything that depends on the rank, such as a model or batch of a different shape, or code that only "
                 "some ranks run."
             )
-        if answer is None:
+        if snapshot is None:
             return "check that the host is up and reachable, and read its log."
-        if answer.is_stopped:
+        if snapshot.is_stopped:
             return (
-                f"find out what stopped process {answer.pid}, such as Ctrl-Z, a debugger, a paused container or a "
+                f"find out what stopped process {snapshot.pid}, such as Ctrl-Z, a debugger, a paused container or a "
                 "suspended machine. To tolerate such pauses, use a longer --deadline."
             )
-        if answer.state in ("X", "Z"):
+        if snapshot.state in ("X", "Z"):
             return f"find out why {self.missing.role} {m} exited before the others. It may have had less work to do."
-        if answer.call is not None and answer.ended_s is None and call is not None:
-            if not _users(self._frames(m)) and _same(answer.call, call):
+        if snapshot.call is not None and snapshot.ended_s is None and call is not None:
+            if not _users(self._frames(m)) and _same(snapshot.call, call):
                 return (
                     "all ranks are in the same call, so the connection between them is slow or broken. Check the "
                     "network, or use a longer --deadline."
@@ -229,23 +229,23 @@ def _users(frames: Sequence[Frame]) -> list[Frame]:
     return [f for f in frames if f.is_users]
 
 
-def _call(answer: ProcessSnapshot | None) -> str:
-    if answer is None or answer.call is None:
+def _call(snapshot: ProcessSnapshot | None) -> str:
+    if snapshot is None or snapshot.call is None:
         return "none"
-    c = answer.call
+    c = snapshot.call
     return f"call {c.number} of group {c.group!r}, {c.what} (step {c.step})"
 
 
-def _last(answer: ProcessSnapshot) -> str:
-    return "" if answer.call is None else f"; its last call was {_call(answer)}"
+def _last(snapshot: ProcessSnapshot) -> str:
+    return "" if snapshot.call is None else f"; its last call was {_call(snapshot)}"
 
 
-def _since(answer: ProcessSnapshot) -> str:
-    if answer.call is None:
+def _since(snapshot: ProcessSnapshot) -> str:
+    if snapshot.call is None:
         return ""
-    if answer.ended_s is None:
-        return f", started {answer.began_s:.1f} s ago and not finished"
-    return f", finished {answer.ended_s:.1f} s ago"
+    if snapshot.ended_s is None:
+        return f", started {snapshot.began_s:.1f} s ago and not finished"
+    return f", finished {snapshot.ended_s:.1f} s ago"
 
 
 def _same(one: LastCall, other: LastCall) -> bool:

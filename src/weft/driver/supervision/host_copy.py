@@ -29,12 +29,12 @@ class HostCopy:
     """A thread that sends the run's settings, events, checkpoints and newest snapshot to one agent.
 
     Attributes:
-        news: Events for the run's log, as pairs of a kind and values.
+        pending_events: Events for the run's log, as pairs of a kind and values.
     """
 
     def __init__(self, session: AgentSession, prepared: Prepared, folder: RunFolder, slots: Sequence[str]) -> None:
         self.session, self.prepared, self.folder, self.slots = session, prepared, folder, slots
-        self.news = deque[tuple[str, dict[str, str]]]()
+        self.pending_events = deque[tuple[str, dict[str, str]]]()
         self._identity = {"original": str(folder.path.absolute()), "run_id": folder.origin().id}
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
@@ -63,7 +63,7 @@ class HostCopy:
                 pause_s = POLL_S
             except (OSError, WeftError) as error:
                 if not has_warned:
-                    self.news.append(("warning", {"text": f"Cannot copy the run to another host: {error}"}))
+                    self.pending_events.append(("warning", {"text": f"Cannot copy the run to another host: {error}"}))
                 pause_s, has_warned = RETRY_S, True
         if self.folder.result() is None:
             with contextlib.suppress(OSError, WeftError):
@@ -130,7 +130,7 @@ class HostCopy:
         self.session.announce({"do": "advice", "text": f"To continue, run this on {holder.name}: {command}"})
         if self._path:
             self._send_files()
-            self.news.append(("copied", {"host": holder.name, "command": command}))
+            self.pending_events.append(("copied", {"host": holder.name, "command": command}))
 
     @contextlib.contextmanager
     def _next_slot(self) -> Iterator[RemoteSlot]:

@@ -24,7 +24,7 @@ HELLO_BYTES = 64 << 10  # maximum message size before a client is admitted
 ANY_HOST = ("0.0.0.0", "::")
 
 
-class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The first message from a client that wants to join."""
 
     version: str
@@ -54,8 +54,8 @@ class JoinListener:
         host, port = self.listener.getsockname()[:2]
         return address_text(platform.node() if host in ANY_HOST else host, port)
 
-    def poll(self) -> list[tuple[Pipe, Hello]]:
-        """Return the connection and ``Hello`` message of each new client, without blocking.
+    def poll(self) -> list[tuple[Pipe, JoinRequest]]:
+        """Return the connection and ``JoinRequest`` message of each new client, without blocking.
 
         Clients with a different Weft version are rejected here. The caller must reply to the others, and is responsible
         for closing their connections.
@@ -96,10 +96,10 @@ class JoinListener:
                 self.pending[Pipe(stranger, HELLO_BYTES)] = time.monotonic() + HELLO_S
 
 
-def read_hello(pipe: Pipe, until: float) -> Hello | None:
+def read_hello(pipe: Pipe, until: float) -> JoinRequest | None:
     """Return the client's Hello, or None if it has not arrived yet. Raises Closed after the time ``until``."""
     if pipe.ready(0) and (messages := pipe.read()):
-        return msgspec.convert(messages[0], Hello)
+        return msgspec.convert(messages[0], JoinRequest)
     if time.monotonic() > until:
         raise Closed("the client did not identify itself in time")
     return None

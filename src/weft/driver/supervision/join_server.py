@@ -18,7 +18,7 @@ from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, Se
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.join_listener import ANY_HOST, Hello, JoinListener, Refusal, reply_and_close
+from weft.driver.supervision.join_listener import ANY_HOST, JoinListener, JoinRequest, Refusal, reply_and_close
 from weft.errors import WeftError
 from weft.events import Event
 from weft.job.spec import AttemptStart, Job
@@ -71,13 +71,13 @@ class JoinedWorker:
 
 
 @dataclass(frozen=True)
-class Offer:
+class JoinOffer:
     """The job and the connection details that the current attempt gives to workers that join.
 
     Attributes:
         first: The lowest process ID that a joining worker can get.
         present: A function that returns the current number of processes with the role ``role``.
-        meet: Whether joining workers also connect to each other.
+        connects_peers: Whether joining workers also connect to each other.
     """
 
     job: Job
@@ -86,7 +86,7 @@ class Offer:
     role: str
     name: str
     present: Callable[[], int]
-    meet: bool
+    connects_peers: bool
 
 
 class JoinServer:
@@ -97,14 +97,14 @@ class JoinServer:
         self.most = most
         self.joined: dict[int, JoinedWorker] = {}
         self.left: set[int] = set()  # workers that left at their user's request
-        self.offer: Offer | None = None
+        self.offer: JoinOffer | None = None
         self.next = 0
 
     @property
     def address(self) -> str:
         return self.listener.address
 
-    def open(self, offer: Offer) -> None:
+    def open(self, offer: JoinOffer) -> None:
         """Start admitting workers."""
         self.offer, self.next = offer, max(self.next, offer.first)
 
@@ -113,7 +113,7 @@ class JoinServer:
         self.offer = None
         for joined in list(self.joined.values()):
             with suppress(Closed):
-                tell(joined.pipe, {"over": over})
+                send_notice(joined.pipe, {"over": over})
             self._lose(joined)
 
     def close(self) -> None:
@@ -121,10 +121,10 @@ class JoinServer:
             joined.pipe.close()
         self.listener.close()
 
-    def poll(self) -> list[tuple[Hello, JoinedWorker] | SessionEvent]:
+    def poll(self) -> list[tuple[JoinRequest, JoinedWorker] | SessionEvent]:
         """Return the newly admitted workers and the events of those already admitted, without blocking."""
         asking = self.listener.poll()  # poll first, so that a worker that left before these requests frees its place
-        events: list[tuple[Hello, JoinedWorker] | SessionEvent] = []
+        events: list[tuple[JoinRequest, JoinedWorker] | SessionEvent] = []
         for joined in list(self.joined.values()):
             events += self._read_events(joined)
         change = -sum(isinstance(event, Exited) for event in events)
@@ -150,17 +150,17 @@ class JoinServer:
             offer.job.config.deadline_s,
             frames=True,
             members=(joined.member,),
-            host=pipe.sock.getpeername()[0] if offer.meet else "127.0.0.1",
+            host=pipe.sock.getpeername()[0] if offer.connects_peers else "127.0.0.1",
             insecure=offer.job.config.insecure,
-            open_from=offer.first if offer.meet else None,
+            open_from=offer.first if offer.connects_peers else None,
             addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in offer.addresses.items()},
         )
-        tell(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name)})
+        send_notice(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name)})
         pipe.limit = MEMBER_BYTES
         self.joined[joined.member] = joined
         return joined
 
-    def _refusal(self, hello: Hello, change: int) -> Refusal | None:
+    def _refusal(self, hello: JoinRequest, change: int) -> Refusal | None:
         """Return the reason to reject a client, or None to admit it.
 
         ``change`` is the number of workers that have joined, minus those that have left, during the current poll.
@@ -188,17 +188,17 @@ class JoinServer:
             events += self._lose(joined)
         return events
 
-    def _translate(self, joined: JoinedWorker, told: WorkerMessage) -> SessionEvent:
-        if told.event is not None:
-            event = msgspec.convert(told.event, Event)
+    def _translate(self, joined: JoinedWorker, message: WorkerMessage) -> SessionEvent:
+        if message.event is not None:
+            event = msgspec.convert(message.event, Event)
             own = msgspec.structs.replace(event, member=joined.member, role=joined.role)
             return Message(joined.member, {"event": msgspec.to_builtins(own)})
-        if told.output is not None:
-            return Output(joined.member, told.output)
+        if message.output is not None:
+            return Output(joined.member, message.output)
         joined.ended = True  # keep the connection, so that the client learns whether the run restarts
-        if told.left:
+        if message.left:
             self.left.add(joined.member)
-        return msgspec.convert({**(told.exited or {}), "member": joined.member}, Exited)
+        return msgspec.convert({**(message.exited or {}), "member": joined.member}, Exited)
 
     def _lose(self, joined: JoinedWorker) -> list[SessionEvent]:
         """Close a worker's connection. Return an exit event unless the worker has already reported one."""
@@ -218,8 +218,8 @@ def offer_of(
     found: NewestCheckpoint | None,
     folder: RunFolder,
     count: Callable[[str], int],
-) -> Offer:
-    """Build the ``Offer`` that workers receive when they join this attempt.
+) -> JoinOffer:
+    """Build the ``JoinOffer`` that workers receive when they join this attempt.
 
     A joining worker gets the same role as the first process. It connects to all processes with a different role, or to
     all processes if there is only one role.
@@ -235,12 +235,14 @@ def offer_of(
     meets = others or {m.member for m in members}
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
     begun = AttemptStart(step=found.step, sampler=found.sampler) if found else AttemptStart()
-    around = folder.origin().surroundings
+    environment = folder.origin().surroundings
     job = msgspec.structs.replace(
-        job, config=config, run_dir="", resume_from="", slots=[], joins=begun, surroundings=around
+        job, config=config, run_dir="", resume_from="", slots=[], joins=begun, surroundings=environment
     )
     addresses = {member: address for member, address in listens.items() if member in meets}
-    return Offer(job, addresses, len(members), role, folder.path.name, lambda: count(role), meet=not others)
+    return JoinOffer(
+        job, addresses, len(members), role, folder.path.name, lambda: count(role), connects_peers=not others
+    )
 
 
 @contextmanager
@@ -263,5 +265,5 @@ def open_join_server(prepared: Prepared) -> Iterator[JoinServer | None]:
         server.close()
 
 
-def tell(pipe: Pipe, what: Mapping[Literal["place", "seat", "over"], msgspec.Struct]) -> None:
+def send_notice(pipe: Pipe, what: Mapping[Literal["place", "seat", "over"], msgspec.Struct]) -> None:
     pipe.send({kind: msgspec.to_builtins(message) for kind, message in what.items()})

@@ -14,7 +14,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.resume_request import resumed_config
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
-from weft.driver.supervision.join_server import EndNotice, Reservation, tell
+from weft.driver.supervision.join_server import EndNotice, Reservation, send_notice
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
 from weft.job.validation import MAX_PROCESSES, join_address
 from weft.report.exporters import SilentObserver
@@ -78,8 +78,8 @@ class Resizer:
                 )
                 continue
             with contextlib.suppress(Closed):
-                tell(pipe, {"seat": Reservation(self.capacity, self.folder.path.name)})
-                self.log.tell("joined", member=self.capacity, host=hello.host)
+                send_notice(pipe, {"seat": Reservation(self.capacity, self.folder.path.name)})
+                self.log.emit("joined", member=self.capacity, host=hello.host)
                 self.reservations.append(pipe)
                 self._why = "a worker joined"
                 if self.capacity >= self.config.min_workers and not self._config_for(self.capacity):
@@ -106,9 +106,9 @@ class Resizer:
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
             notes = resume_notes(found, config) if found else []
-            self.log.tell("resized", workers=size, before=before, reason=self._why, notes=notes)
+            self.log.emit("resized", workers=size, before=before, reason=self._why, notes=notes)
             for text in [text for text in prepared.warnings if text not in warned]:
-                self.log.tell("warning", text=text)
+                self.log.emit("warning", text=text)
             before, warned = size, prepared.warnings
         return prepared
 
@@ -126,7 +126,7 @@ class Resizer:
         while not self.size:
             if present != self.capacity:
                 present = self.capacity
-                self.log.tell("quorum", present=present, needed=max(self.config.min_workers, present + 1))
+                self.log.emit("quorum", present=present, needed=max(self.config.min_workers, present + 1))
             if interrupts.count:
                 raise Interrupted(f"Stopped while waiting for workers to join. Resume with: {resume}")
             if time.monotonic() > until:
@@ -135,7 +135,7 @@ class Resizer:
             if any(isinstance(event, StopRequested) for event in self.session.poll(POLL_S)):
                 interrupts.count = 1
             self.poll()
-        self.log.tell("quorum", present=self.capacity, needed=self.config.min_workers)
+        self.log.emit("quorum", present=self.capacity, needed=self.config.min_workers)
         return self.size
 
     def _config_for(self, workers: int) -> Config | None:
@@ -148,7 +148,7 @@ class Resizer:
         return None if workers in self._rejected else self._configs[workers]
 
     def _warn(self, size: int) -> None:
-        self.log.tell("warning", text=f"The run cannot use {size} worker{'s' * (size != 1)}: {self._rejected[size]}")
+        self.log.emit("warning", text=f"The run cannot use {size} worker{'s' * (size != 1)}: {self._rejected[size]}")
 
 
 @contextlib.contextmanager
@@ -162,13 +162,13 @@ def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: R
     resizer, over = Resizer(config, folder, session, log, listener), EndNotice("it has ended", failed=True)
     try:
         if listener is not None:
-            log.tell("open", address=listener.address, most=config.max_workers, key=config.key)
+            log.emit("open", address=listener.address, most=config.max_workers, key=config.key)
         yield resizer
         over = EndNotice("it has finished")
     finally:
         for pipe in resizer.reservations:
             with contextlib.suppress(Closed):
-                tell(pipe, {"over": over})
+                send_notice(pipe, {"over": over})
             pipe.close()
         if listener is not None:
             listener.close()

@@ -12,7 +12,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.attempt import Attempt, Run
+from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
@@ -42,6 +42,7 @@ def supervise(
     """
     config = prepared.config
     started = time.monotonic()
+    first_step = found.step if found else 0
     totals = RunTotals(prepared.total_steps, prepared.pattern.leader(config.workers))
     with RunLog(folder, observer, totals) as log:
         log_plan(prepared, log)
@@ -52,11 +53,24 @@ def supervise(
             BackgroundSaver(prepared, folder, session, log) as saver,
         ):
             limit = RestartLimit(config, prepared.pattern.roles(config.workers))
-            pause_at = pause_step(interrupts.pause_at, prepared, found.step if found else 0)
-            run = Run(prepared, folder, session, interrupts, log, limit, join_server, saver, resizer, pause_at)
+            pause_at = pause_step(interrupts.pause_at, prepared, first_step)
+            run = SupervisedRun(
+                prepared=prepared,
+                folder=folder,
+                session=session,
+                interrupts=interrupts,
+                log=log,
+                limit=limit,
+                join_server=join_server,
+                saver=saver,
+                resizer=resizer,
+                pause_at=pause_at,
+            )
             if found:
                 log.restore_history(found.step)
-                log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
+                log.emit("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
+
+            # Train, restarting as often as the failure policy allows.
             try:
                 run = train(run, found)
                 signals = interrupts.count
@@ -65,36 +79,39 @@ def supervise(
                     with contextlib.suppress(CheckpointError):
                         saver.flush()  # so that a resume loses as little as a restart would
                 raise
+
+            # Wait for the last checkpoint, unless the user interrupts again, and record the result.
             saver.flush(should_give_up=lambda: interrupts.count > signals)
             check_finished(run)
-            result = result_of(run.prepared, totals, folder, time.monotonic() - started, found.step if found else 0)
+            result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
             folder.write(RESULT, result.as_json())
-            log.tell("finished", seconds=result.seconds, metrics=result.metrics)
+            log.emit("finished", seconds=result.seconds, metrics=result.metrics)
             saver.flush()  # the copy gets the result too
             return result
 
 
 def log_plan(prepared: Prepared, log: RunLog) -> None:
     """Log the plan, measurements, warnings and equivalence result at the start of a run."""
-    log.tell("plan", text=f"{prepared.plan.task} x {prepared.plan.pattern}")
-    if chosen := describe_collectives(prepared.links):
-        log.tell("collective", **chosen)
-    if prepared.news:
-        log.tell("measured", **prepared.news)
+    log.emit("plan", text=f"{prepared.plan.task} x {prepared.plan.pattern}")
+    chosen = describe_collectives(prepared.links)
+    if chosen:
+        log.emit("collective", **chosen)
+    if prepared.new_measurements:
+        log.emit("measured", **prepared.new_measurements)
     for text in prepared.warnings:
-        log.tell("warning", text=text)
+        log.emit("warning", text=text)
     if prepared.equal:
-        log.tell("equivalence", **prepared.equal.values)
+        log.emit("equivalence", **prepared.equal.values)
 
 
-def train(run: Run, found: NewestCheckpoint | None) -> Run:
+def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
     """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
     failed = None
     for number in itertools.count():
         if run.resizer is not None:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
-        if number and found and (unsaved := run.prepared.facts.unsaved):
-            run.log.tell("warning", text=f"The restart may change the result. {unsaved}")
+        if number and found and run.prepared.facts.unsaved:
+            run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
         attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
         if failed is not None:
@@ -106,7 +123,7 @@ def train(run: Run, found: NewestCheckpoint | None) -> Run:
     return run
 
 
-def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
+def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoint | None:
     """Prepare a restart after a failed attempt, and return the snapshot or checkpoint to resume from.
 
     Raises MemberFailed if the run cannot be restarted.
@@ -116,6 +133,8 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
     resizer = run.resizer
     workers = run.prepared.config.workers
     log_failure(failed, run.folder, log)
+
+    # Missing data on another host is a mistake in the setup, which a restart cannot fix.
     first = failed.culprit
     if first.host and first.kind in ("DataError", "FileNotFoundError") and not (totals.step or run.saver.newest_step()):
         run.folder.began = False  # as if the preflight, which runs on only one host, had failed
@@ -123,6 +142,8 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
             f"On host {first.host}: {first.message.rstrip('.')}. Weft copies only the task file, so every host needs "
             "the data at the same path."
         )
+
+    # Ask the failure policy whether to restart, shrink or end the run.
     can_shrink = resizer is not None and resizer.can_shrink(workers)
     decision = run.limit.decide(failed.culprit, run.saver.newest_step(), can_shrink, run.interrupts.count > 0)
     if decision.action == "end":
@@ -131,6 +152,8 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
         raise error_of(failed, decision.reason, run.folder, totals.step)
     if resizer is not None and decision.action == "shrink":
         resizer.lose_worker(workers, decision.reason)
+
+    # Roll back to the newest saved state.
     run.saver.failures += 1
     found = run.saver.newest()
     step = found.step if found else 0
@@ -138,11 +161,11 @@ def prepare_restart(run: Run, failed: FailedAttempt) -> NewestCheckpoint | None:
         run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
     lost = max(0, totals.step - step)
     totals.rewind(step)
-    log.tell("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=decision.reason)
+    log.emit("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=decision.reason)
     return found
 
 
-def check_finished(run: Run) -> None:
+def check_finished(run: SupervisedRun) -> None:
     """Raise an error if the run ended before its last step for a reason other than early stopping.
 
     The error is Paused for a planned pause, Interrupted if the user stopped the run, and MemberFailed otherwise.

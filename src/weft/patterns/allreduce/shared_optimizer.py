@@ -248,8 +248,10 @@ class SharedStepAllReduce(GradientAllReduce):
         All ranks must call this. Only rank 0 receives the full tensors.
         """
         own = optimizer_state_by_name(self.replica.optimizer, self.replica.stepped)
-        told = all_gather_object(self.link, {name: describe_state(state) for name, state in own["state"].items()})
-        known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(told) for n, kinds in each.items()}
+        descriptions = all_gather_object(
+            self.link, {name: describe_state(state) for name, state in own["state"].items()}
+        )
+        known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(descriptions) for n, kinds in each.items()}
         keys = sorted({key for kinds in known.values() for key, kind in kinds.items() if kind == LARGE})
         states: dict[str, dict[str, Any]] = {
             name: {key: scalar(kind) for key, kind in kinds.items()} for name, kinds in sorted(known.items())

@@ -59,7 +59,7 @@ class FederatedReplica(Replica):
         self.pattern = pattern = cast(Federated, ctx.pattern)
         super().__init__(ctx)
         # The workers split the validation set.
-        self.share = ctx.rank
+        self.data_rank = ctx.rank
         self.shares = ctx.world
         facts = ctx.facts
 

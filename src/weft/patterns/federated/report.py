@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 def sections(options: FederatedOptions, events: Iterable[Event]) -> Sequence[Section]:
     """Build the sections from the latest round statistics and per-client evaluation."""
     events = [e for e in events if e.kind in ("clients", "rounds", "privacy")]
-    told = {e.kind: e.values for e in events}
+    latest = {e.kind: e.values for e in events}
     return [
         *about_privacy(events),
-        *about_rounds(options, told.get("rounds")),
-        *about_clients(options, told.get("clients")),
+        *about_rounds(options, latest.get("rounds")),
+        *about_clients(options, latest.get("clients")),
     ]
 
 

@@ -145,14 +145,14 @@ class ParameterServer(ParameterServerOptions):
                     f"{option} needs earlier values of every parameter, but the servers do not keep them for sparse "
                     f"parameters ({', '.join(sparse)}). Use correction=rate instead."
                 )
-        for asked, what, cure in (
+        for asked, what, remedy in (
             (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "Use --link tcp"),
             (config.collective != AUTO, f"collective {config.collective!r}", "Remove --collective"),
             (config.trace, "--trace", "Remove the option"),
             (bool(config.check_equivalence), "--check-equivalence", "Compare two runs with weft diff instead"),
         ):
             if asked:
-                raise Incompatible(f"Pattern 'ps' does not support {what}. {cure}.")
+                raise Incompatible(f"Pattern 'ps' does not support {what}. {remedy}.")
         if facts.side_effects.moves_parameter:
             raise Incompatible(
                 f"{facts.side_effects.moves_parameter}, but the server keeps using the parameter's original storage: "

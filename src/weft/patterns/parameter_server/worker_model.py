@@ -109,7 +109,7 @@ class WorkerReplica(Replica):
         seed_everything(key_int(self.seed, "share", batch, share))
         feed, draw = self.feeds.at(batch, share)
         self.feed, self.global_batch_size = cast(Feed, FixedDrawFeed(feed, draw)), draw.total
-        self.step, self.share, self.step_seed = batch, share, key_int(self.seed, "step", share) >> 1
+        self.step, self.data_rank, self.step_seed = batch, share, key_int(self.seed, "step", share) >> 1
         return self.gradients()
 
 

@@ -101,12 +101,12 @@ def check_step_inputs(found: str, kind: str, changed: Sequence[str], pattern: Pa
         return
     if found == LOSS:
         why = "each worker would store a different value, computed from its own local batch"
-        cure = "--pattern allreduce with one worker"
+        remedy = "--pattern allreduce with one worker"
     else:
         why = "the process that runs the optimizer does not call the loss exactly once per step"
-        cure = "--pattern allreduce"
+        remedy = "--pattern allreduce"
     raise Incompatible(
         f"Each step of {kind} depends on what {task}.loss stores in {abbreviate_names(changed)}. Pattern "
         f"{pattern.name!r} does not support this, because {why}. Make the optimizer step depend only on the "
-        f"gradients and the step count (through schedule() or a counter in the optimizer), or use {cure}."
+        f"gradients and the step count (through schedule() or a counter in the optimizer), or use {remedy}."
     )

@@ -53,10 +53,10 @@ def small_clients_warning(train: Any, task: Task, config: Config, number: int, l
     names = [str(client) for client in small] if number else np.unique(keys_of(train, task))[small].tolist()
     who = f"{len(small)} of {len(sizes)} clients ({', '.join(map(str, names[:SHOWN]))}{', ...' * (len(small) > SHOWN)})"
     why = f"fewer than {least} examples, but the model's BatchNorm cannot normalize a single example"
-    cure = "Use GroupNorm or LayerNorm to include them"
+    remedy = "Use GroupNorm or LayerNorm to include them"
     if len(small) == len(sizes):
-        raise TaskError(f"{who} have {why}. {cure}.")
-    return f"{who} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {cure}."
+        raise TaskError(f"{who} have {why}. {remedy}.")
+    return f"{who} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {remedy}."
 
 
 def validation_indices(

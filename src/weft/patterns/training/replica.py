@@ -74,7 +74,7 @@ class Replica(WorkerModel):
         config, task = ctx.config, ctx.task
         self.task, self.chain = task, list(chain)
         self.accumulate = self.pieces = accumulate  # micro-batches per local batch
-        self.share = ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world)
+        self.data_rank = ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world)
         self.shares = ctx.pattern.workload.num_local_batches(ctx.world)
         assign_device(task, ctx.device)
         seed_everything(key_int(config.seed, "data"))
@@ -97,12 +97,12 @@ class Replica(WorkerModel):
         self.test_batches = BatchLoader(test, task, ctx.device, ctx.facts.casting)
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
-        self.step_seed = key_int(config.seed, "step", self.share) >> 1  # leave room to add the step
+        self.step_seed = key_int(config.seed, "step", self.data_rank) >> 1  # leave room to add the step
         self.autocast = autocast == "bf16"
         self.attached = Update()  # the latest local update, whose entries alias the parameters' gradients
         self.spans = ctx.spans
         self.gpu = GpuClock(ctx.device, ctx.link, ctx.spans is not None) if ctx.device.type == "cuda" else None
-        seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
+        seed_everything(key_int(config.seed, "worker", self.data_rank, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
             state = ctx.resume.parts[COMMON_PART]
             self.load(state, ctx.resume.meta)
@@ -295,7 +295,7 @@ class Replica(WorkerModel):
     def evaluate(self) -> dict[str, float]:
         """Return the validation metrics. All ranks call this together and get the same values."""
         self.link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
-        totals = self.evaluate_part(self.share, self.shares)
+        totals = self.evaluate_part(self.data_rank, self.shares)
         totals.join(self.link, self.ctx.device)
         if not self.ctx.pattern.capabilities.splits_model:
             self.draw()

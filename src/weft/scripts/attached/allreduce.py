@@ -36,7 +36,7 @@ class AllReduceTraining(Synchronous):
         self._make_exchange()
 
     def _make_exchange(self) -> None:
-        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
+        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
         for name in replica.params.keys() - self._hooked:  # must be registered before the hooks that send buckets
             self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
         self._hooked |= replica.params.keys()

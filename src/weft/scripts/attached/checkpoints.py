@@ -108,7 +108,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         training.after_checkpoint()
     if saved is not None:
         recorder.flush()
-        recorder.tell("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+        recorder.emit("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
     link.barrier()
 
 
@@ -187,7 +187,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     set_state(own["random"]["state"], gpu_generators(training.device))
     training.has_own_rng = own["random"]["apart"] if alike else link.rank == 0
     recorder.begin()
-    recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
+    recorder.emit("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:
         say("; ".join([f"Resuming from step {manifest.step}", *filter(None, lost.values())]) + ".")
     warn_of_unsaved(training, first.get("unsaved", ()))

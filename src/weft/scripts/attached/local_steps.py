@@ -34,7 +34,7 @@ class LocalTraining(Training):
 
     def start(self) -> None:
         self.weight = GradientWeight()
-        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
+        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
         pattern = replica.ctx.pattern
         assert isinstance(pattern, LocalSGD | Gossip)
         self.exchange = exchange = periodic_exchange(replica)

@@ -91,7 +91,7 @@ class ShardedTraining(Synchronous):
             self.at_end.enter_context(process_groups(LockstepLink(self.lockstep)))
         sys.excepthook = on_error  # torch's hook would prefix every line with the rank
         self.at_end.enter_context(patch_dtensor_for_scripts())
-        self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
+        self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
         self.running = RunningBuffers(self.replica, self.link)
         mesh = make_mesh(self.link, self.device, {"sharded": self.link.world})
         layouts = {name: torch.empty_like(p, device="meta") for name, p in self.model.named_parameters()}

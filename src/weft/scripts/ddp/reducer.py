@@ -53,7 +53,7 @@ class Reducer:
     ) -> None:
         self.wrapper, self.link, self.on_gradient = weakref.ref(ddp), link, on_gradient
         exchanged = facts if self.averages_buffers else msgspec.structs.replace(facts, buffers=[])
-        self.replica = ScriptModel(ddp.module, recorder.config, exchanged, link, recorder.tell)
+        self.replica = ScriptModel(ddp.module, recorder.config, exchanged, link, recorder.emit)
         self.is_armed = self.is_due = False
         self._syncs_buffers = ddp.forward_sync_buffers
         self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self.replica.params.values()]

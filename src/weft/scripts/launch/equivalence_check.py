@@ -59,7 +59,7 @@ def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts)
     spec = msgspec.structs.replace(spec, request=plain, restarts=0, environment=ENVIRONMENT, trial=settings)
     sinks = OutputSinks(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
     try:
-        with open_session(spec, shares_stdin=True) as session:
+        with open_session(spec, runs_trials=True, shares_stdin=True) as session:
             _, notes = supervise_script(spec, folder, session, sinks, interrupts)
     except Interrupted:
         raise Interrupted("Stopped during the equivalence check.") from None

@@ -36,7 +36,7 @@ def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
             f"There is no script {spec.command[0]!r}. Pass a Python file, or -m and a module name. To train a "
             "weft.Task, use `weft run`."
         )
-    if spec.insecure and not (hosts or spec.is_apart):
+    if spec.insecure and not (hosts or spec.is_virtual_network):
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
     for text in spec.metrics:
         parse_metric(text)
@@ -68,7 +68,7 @@ def launch(spec: ScriptSpec, hosts: str = "", checked_steps: int = 0, tolerance:
         elif checked_steps:
             is_verified = check_equivalence(spec, checked_steps, tolerance, interrupts)
             spec = msgspec.structs.replace(spec, is_verified=is_verified)
-        with open_session(spec, hosts, shares_stdin=True) as session, ScriptConsole() as console:
+        with open_session(spec, hosts, runs_trials=False, shares_stdin=True) as session, ScriptConsole() as console:
             sinks = OutputSinks(console, console.show, own_streams())
             log, notes = supervise_script(spec, folder, session, sinks, interrupts)
     if log.result is not None:

@@ -46,9 +46,12 @@ class OutputSinks(NamedTuple):
 
 
 @contextlib.contextmanager
-def open_session(spec: ScriptSpec, hosts: str = "", shares_stdin: bool = False) -> Iterator[AgentSession]:
+def open_session(
+    spec: ScriptSpec, hosts: str = "", *, runs_trials: bool, shares_stdin: bool = False
+) -> Iterator[AgentSession]:
     """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
     with SshSession(None) if hosts else LocalSession(ForkServerClient(None, shares_stdin=shares_stdin)) as session:
+        session.runs_trials = runs_trials
         if hosts:
             session.shares_stdin = shares_stdin
             deadline_s = spec.request.deadline_s or DEADLINE_S
@@ -79,8 +82,8 @@ class ScriptAttempt:
             self.handle,
             interrupts=interrupts,
             deadline_s=spec.request.deadline_s or DEADLINE_S,
-            # Without --restarts, a user may suspend a worker and continue it, as under torchrun. Trials are unattended.
-            kills_frozen=bool(spec.restarts or spec.outputs or spec.trial),
+            # Without --restarts, a user may suspend a worker and continue it, as under torchrun.
+            kills_frozen=bool(spec.restarts),
         )
         self.log = log
         self.sinks = sinks
@@ -145,21 +148,29 @@ def run_attempts(
     interrupts: Interrupts,
 ) -> dict[str, Any]:
     for restart in itertools.count():
+        # A script cannot be resized, so wait for a lost host to return.
         until_s = time.monotonic() + RETURN_S
         while session.capacity < spec.workers and time.monotonic() < until_s and not interrupts.count:
             session.poll(0.1)
-        for text in session.place(spec.workers)[1]:
-            log.tell("warning", text=text)
-        placed = {"folder": str(folder.path), "hosts": [list(ranks) for ranks in session.hosts], "restart": restart}
-        attempt = ScriptAttempt(msgspec.structs.replace(spec, **placed), session, log, sinks, interrupts)
+        _, warnings = session.place(spec.workers)
+        for text in warnings:
+            log.emit("warning", text=text)
+
+        # Run the script.
+        hosts = [list(ranks) for ranks in session.hosts]
+        placed = msgspec.structs.replace(spec, folder=str(folder.path), hosts=hosts, restart=restart)
+        attempt = ScriptAttempt(placed, session, log, sinks, interrupts)
         failed = attempt.supervise()
         if interrupts.count:
-            where = f"launch again with --run-dir {as_argument(log.folder.path)}"
-            raise Interrupted(
-                "Stopped." + f" To resume from the last run.save(), {where}" * ("prepared" in attempt.notes)
-            )
+            message = "Stopped."
+            if "prepared" in attempt.notes:
+                run_dir = as_argument(log.folder.path)
+                message += f" To resume from the last run.save(), launch again with --run-dir {run_dir}"
+            raise Interrupted(message)
         if failed is None:
             break
+
+        # Restart it, or give up.
         log_failure(failed, log.folder, log)
         decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
         logger.debug("After the failure of worker %d: %s", failed.culprit.member, decision)
@@ -177,21 +188,26 @@ def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, r
     rank = first.member
     cause = first.cause
     shown = first.traceback
-    if (wire := attempt.monitor.exits[rank].error) is not None:
+    wire = attempt.monitor.exits[rank].error
+    if wire is not None:
         error = from_wire(wire)
         if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
             return error  # one of Weft's own errors, which needs no traceback
     elif not first.kind:
-        cause = cause if first.lost else f"it {'was ' * bool(first.signal)}{cause}"
+        if not first.lost:
+            cause = f"it was {cause}" if first.signal else f"it {cause}"
         shown = tail(folder, rank)
         if attempt.sinks.show is None and not first.signal and shown.strip():
             cause += f": {shown.strip().splitlines()[-1]}"
-    lines = [f"Worker {rank}{first.where} failed: {cause}", *[f"Not restarted: {reason}."] * bool(reason)]
+    lines = [f"Worker {rank}{first.where} failed: {cause}"]
+    if reason:
+        lines.append(f"Not restarted: {reason}.")
     is_seen = rank == 0 and attempt.sinks.show is not None
     return MemberFailed(
         "\n".join(lines),
         member=rank,
         cause=cause,
+        signal=first.signal,
         traceback="" if is_seen or first.is_secondary else shown,
         page="" if hang is None else hang.page(),
     )

@@ -57,7 +57,7 @@ class ScriptTrials(Trials):
             insecure=isinstance(place, OnHosts) and place.insecure,
             metrics=options["metrics"],
             budget={name: settings[name] for name in BUDGETS if name in settings},
-            is_apart=bool(asked.network),
+            is_virtual_network=bool(asked.network),
             bytes_per_s=place.bytes_per_s if isinstance(place, PacedSockets) else 0.0,
         )
         self.directions = {each.name: each.direction for each in map(parse_metric, options["metrics"])}
@@ -75,7 +75,7 @@ class ScriptTrials(Trials):
     def opened(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             check_script(self.script, self.hosts)
-            self.session = stack.enter_context(open_session(self.script, self.hosts))
+            self.session = stack.enter_context(open_session(self.script, self.hosts, runs_trials=True))
             if isinstance(self.place, ShapedNetwork):
                 made = stack.enter_context(virtual_hosts.hosts(self.asked.workers, self.place.rate))
                 self.session.use_namespaces([host.namespace for host in made])

@@ -107,7 +107,7 @@ class PacedSockets(ThisMachine):
 
     def __enter__(self) -> Self:
         super().__enter__()
-        self.session.apart = True
+        self.session.is_virtual_network = True
         return self
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:

@@ -34,7 +34,7 @@ from weft.tools.tuning.script_search import check_takes_seed, define_script
 from weft.tools.tuning.search import Search, common_failure
 from weft.tools.tuning.space import check_none_accepted, parse_dimension
 from weft.tools.tuning.storage import JOURNAL, LOCKS, Storage, is_url
-from weft.tools.tuning.watcher import Watcher
+from weft.tools.tuning.watcher import SearchWatcher
 from weft.utils.shell_commands import weft_command
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def tune(
     partition: str | None = None,
     threads: int | None = None,
     deadline_s: float | None = None,
-    watcher: Watcher | None = None,
+    watcher: SearchWatcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Study:
     """Search ``space`` for the settings that optimize ``goal``.
@@ -113,7 +113,7 @@ def tune(
         >>> print(study.command(study.best))
     """
     settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
-    watcher = watcher or Watcher()
+    watcher = watcher or SearchWatcher()
     counts = _checked_counts(trials, seeds, parallel, show)
     if isinstance(pattern, Pattern):
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}

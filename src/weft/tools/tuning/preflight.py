@@ -144,7 +144,7 @@ def count_gpus(session: Session) -> int:
 # -- These run in temporary workers, because the launcher imports neither torch nor the task.
 
 
-def tell_options(handle: ProcessHandle) -> None:
+def report_options(handle: ProcessHandle) -> None:
     handle.send(option_types(load_class(handle.spec.payload["target"])))
 
 
@@ -163,7 +163,7 @@ def build_tasks(handle: ProcessHandle) -> None:
                     raise
 
 
-def tell_gpus(handle: ProcessHandle) -> None:
+def report_gpus(handle: ProcessHandle) -> None:
     import torch
 
     handle.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})

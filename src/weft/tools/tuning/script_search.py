@@ -30,13 +30,13 @@ from weft.tools.tuning.resources import VISIBLE
 from weft.tools.tuning.results import Result
 from weft.tools.tuning.runner import CURVE_POINTS, Outcome
 from weft.tools.tuning.space import Dimension, with_owner
-from weft.tools.tuning.watcher import Watcher
+from weft.tools.tuning.watcher import SearchWatcher
 
 SETTINGS = ("pattern", "workers", "threads", "deadline_s", "seed")
 
 
 def define_script(
-    request: StudyRequest, space: Sequence[Dimension], watcher: Watcher, interrupts: Interrupts
+    request: StudyRequest, space: Sequence[Dimension], watcher: SearchWatcher, interrupts: Interrupts
 ) -> Definition:
     """Validate the request, fill in its defaults, and return the definition of a new study of a script."""
     reject_task_settings(request.settings | {"task_options": request.task_options}, SETTINGS)
@@ -109,7 +109,7 @@ def _first_valid(definition: Definition, fixed: dict[str, object]) -> ScriptSpec
 
 def _find_metric(definition: Definition, interrupts: Interrupts) -> str:
     spec = _first_valid(definition, {})
-    with tempfile.TemporaryDirectory(prefix="weft-tune-") as scratch, open_session(spec) as session:
+    with tempfile.TemporaryDirectory(prefix="weft-tune-") as scratch, open_session(spec, runs_trials=True) as session:
         run_trial(spec, path := Path(scratch, "run"), session, SilentObserver(), interrupts)
         names = logged_names(read_events(RunFolder(path).events))
     if metric := main_metric(names):
@@ -125,7 +125,7 @@ def train_script(
     folder = RunFolder(path)
     if folder.result() is None:
         spec = msgspec.structs.replace(spec, environment={VISIBLE: ",".join(gpus)} if gpus else {})
-        with open_session(spec) as session:
+        with open_session(spec, runs_trials=True) as session:
             run_trial(spec, path, session, observer, interrupts)
     events = list(read_events(folder.events))
     measured, curve, last = read_script_trial(events, (), folder), Curve(CURVE_POINTS), dict[str, float]()

@@ -40,7 +40,7 @@ from weft.tools.tuning.sampling import propose
 from weft.tools.tuning.script_search import train_script
 from weft.tools.tuning.space import grid
 from weft.tools.tuning.storage import Storage
-from weft.tools.tuning.watcher import Watcher
+from weft.tools.tuning.watcher import SearchWatcher
 from weft.utils.shell_commands import weft_command
 
 TURN_S = 0.5
@@ -67,7 +67,12 @@ class Search:
     """
 
     def __init__(
-        self, storage: Storage, task_class: type | None, resources: Resources, runners: list[Runner], watcher: Watcher
+        self,
+        storage: Storage,
+        task_class: type | None,
+        resources: Resources,
+        runners: list[Runner],
+        watcher: SearchWatcher,
     ) -> None:
         self.storage, self.task_class, self.resources = storage, task_class, resources
         self.runners, self.watcher = runners, watcher
@@ -154,13 +159,12 @@ class Search:
 
     def _record_error(self, trial: Trial, error: WeftError) -> None:
         cause = cause_of(error)
-        fate = cause.removeprefix("it was ")  # as a script's failure begins
         if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
             # A storage problem is not the trial's fault, so it stops the search instead.
             self.error = self.error or RunFolderError(f"Trial {trial.number}: {cause}")
-        elif fate.startswith(("killed by", "frozen")) and trial.killed < MAX_KILLS:
+        elif isinstance(error, MemberFailed) and error.signal and trial.killed < MAX_KILLS:
             trial.killed += 1
-            self.watcher.on_killed(trial, f"one of its processes was {fate}")
+            self.watcher.on_killed(trial, f"one of its processes was {cause.removeprefix('it was ')}")
         else:
             trial.state, trial.failure = "failed", cause
 

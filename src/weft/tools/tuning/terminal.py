@@ -16,13 +16,13 @@ from weft.tools.tuning import table
 from weft.tools.tuning.definition import Definition
 from weft.tools.tuning.importance import importance_caveat
 from weft.tools.tuning.results import PAGE, Study, Trial
-from weft.tools.tuning.watcher import Watcher
+from weft.tools.tuning.watcher import SearchWatcher
 
 MAX_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
-class StudyDisplay(Watcher):
+class StudyDisplay(SearchWatcher):
     def __init__(self, console: Console) -> None:
         self.console = console
         self.status = Status("Checking the task and the search space", console=console)

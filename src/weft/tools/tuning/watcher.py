@@ -10,7 +10,7 @@ from weft.tools.tuning.results import Trial
 from weft.utils.safe_text import sanitize
 
 
-class Watcher:
+class SearchWatcher:
     """The base class for a study's progress callbacks. By default, it only issues warnings as Python warnings."""
 
     _warned = 0

@@ -114,7 +114,7 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
     assert taken(found) == (truth.schedule.name, truth.partition.stages)
     assert found.config.measured is not None
     assert found.config.measured.neighbours == {"0-1": speed}
-    assert found.news == msgspec.to_builtins(found.config.measured) | {"ways": []}
+    assert found.new_measurements == msgspec.to_builtins(found.config.measured) | {"ways": []}
     assert "measured" in found.pattern.resolver.choices(found.facts, found.config, "tcp")["schedule"]
 
 
@@ -148,7 +148,7 @@ def test_what_is_not_measured_is_settled_too(monkeypatch: pytest.MonkeyPatch) ->
     assert found.config.measured is not None
     assert found.config.measured.pipeline is not None
     assert found.config.measured.pipeline.schedule == SCHEDULES[QUICK]
-    assert found.news is not None
+    assert found.new_measurements is not None
     assert "assumed" in found.config.measured.pipeline.why
 
 
@@ -168,7 +168,7 @@ def test_a_resume_keeps_the_pipeline_whatever_the_link_and_the_blocks_take_now(
     measuring = Measuring(QUICK)
     again = resolved(monkeypatch, config, uneven, measuring)
     assert not measuring.orders
-    assert again.news is None
+    assert again.new_measurements is None
     assert taken(again) == taken(before)
     assert taken(again) != taken(resolved(monkeypatch, config_of(2), uneven, measuring)), "else it is no test"
 
@@ -247,7 +247,7 @@ def test_the_config_of_an_older_run_still_resumes(
 def test_what_is_no_pipeline_settles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     measuring = Measuring(QUICK)
     found = resolved(monkeypatch, config_of(2, "sharded"), facts_of(), measuring)
-    assert (found.config.measured, found.news, measuring.orders) == (None, None, [])
+    assert (found.config.measured, found.new_measurements, measuring.orders) == (None, None, [])
 
 
 # -- within memory

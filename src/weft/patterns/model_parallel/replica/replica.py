@@ -278,7 +278,7 @@ class SplitReplica(Replica):
         losses = pipeline.step(
             batches,
             shares=[weight / self.total_examples for weight in weights],
-            seed=key_int(self.seed, "step", self.share, self.step) >> 1,
+            seed=key_int(self.seed, "step", self.data_rank, self.step) >> 1,
             precision=self.precision,
         )
         self._check_frozen()
