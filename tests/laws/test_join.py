@@ -26,7 +26,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, TaskRef
 from weft.driver.join_client import JoinAttempt
-from weft.driver.supervision.join_listener import Hello, Refusal
+from weft.driver.supervision.join_listener import JoinRequest, Refusal
 from weft.driver.supervision.join_server import Admission, JoinServer, Offer
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event
@@ -245,7 +245,7 @@ def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> Non
         for data in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff\xff\xff\xff", b"\x05\0\0\0\x93\x01\x02\x03\x04", b"\x01"):
             at_end.enter_context(socket.create_connection(join_address(server.address), 5)).sendall(data)
         pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
-        pipe.send(msgspec.to_builtins(Hello(weft.__version__, "here")))
+        pipe.send(msgspec.to_builtins(JoinRequest(weft.__version__, "here")))
         for _ in range(100):
             server.poll()
             if pipe.ready(0.05):
@@ -271,8 +271,8 @@ def ask(server: JoinServer, hello: Any) -> Any:
 def test_join_server_reports_the_reason_for_a_rejection() -> None:
     server = JoinServer(("127.0.0.1", 0), False, 2)
     try:
-        own = Hello(weft.__version__, "here")
-        answers = [msgspec.to_builtins(Hello("0.0.0", "here")), msgspec.to_builtins(own)]
+        own = JoinRequest(weft.__version__, "here")
+        answers = [msgspec.to_builtins(JoinRequest("0.0.0", "here")), msgspec.to_builtins(own)]
         refusals = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
         assert "Use the same version" in refusals[0].why
         assert refusals[1].waits  # no attempt is running
@@ -291,7 +291,7 @@ def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
 
         def connect() -> Pipe:
             pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
-            pipe.send(msgspec.to_builtins(Hello(weft.__version__, "here")))
+            pipe.send(msgspec.to_builtins(JoinRequest(weft.__version__, "here")))
             return pipe
 
         def answers(*pipes: Pipe) -> list[str]:
