@@ -34,7 +34,7 @@ def define(request: StudyRequest, space: Sequence[Dimension], task_class: type |
         of_task = option_types(task_class)
     else:
         of_task = call(
-            session, SilentObserver(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
+            session, SilentObserver(), f"{__name__}:report_options", {"target": make_task_ref(request.task, {}).target}
         )
     space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
     check_not_fixed(request, space)
@@ -138,7 +138,7 @@ def _metrics(definition: Definition, task_class: type | None, session: Session) 
 
 
 def count_gpus(session: Session) -> int:
-    return int(call(session, SilentObserver(), f"{__name__}:tell_gpus", {})["gpus"])
+    return int(call(session, SilentObserver(), f"{__name__}:report_gpus", {})["gpus"])
 
 
 # -- These run in temporary workers, because the launcher imports neither torch nor the task.
