@@ -33,6 +33,9 @@ class FileGuard:
             self.protect(paths[1])
             self._seen.clear()  # the paths within the folder now name other files
             self._record("rename", *paths)
+        elif event == "os.link" and not os.path.lexists(paths[0]):
+            self._record("remove", paths[0])
+            self._seen.discard(paths[0])  # a write through the link changes the original, so it still needs a copy
         else:
             for path in reversed(paths):
                 self.protect(path)
@@ -47,6 +50,8 @@ class FileGuard:
             self._record("mkdir", path)
         elif not os.path.exists(path):
             self._record("remove", path)
+            if not os.path.exists(os.path.dirname(path)):
+                self._seen.discard(path)  # record it again after its parent, so that it is removed first
         elif os.path.isfile(path) and not self._is_ignored(path):
             self._record("copy", path, shutil.copy2(path, str(self.journal / secrets.token_hex(8))))
 
