@@ -35,3 +35,10 @@ def test_readers_agree_after_a_rollback(rollback: list[Event], step: int) -> Non
     assert history.step == reader.trial().steps == rows[-1].step == step + 1
     assert history.loss.values == reader.curve.points == [loss for _, loss in totals.losses] == losses
     assert history.evals["loss"].steps == reader.trial().evaluations == []
+
+
+def test_a_script_keeps_its_history_if_another_rank_reports_before_rank_0_has_resumed() -> None:
+    plan = event("plan", 0, text="", is_attached=True)
+    first_launch = [plan, tick(1, 0, 1, [1.0] * 2), event("log", 1, 0, 2, accuracy=0.5)]
+    second_launch = [plan, tick(2, 1, 3, [1.0]), Event(kind="resumed", values={"path": "", "step": 2})]
+    assert History(first_launch + second_launch).logged["accuracy"].values == [0.5]

@@ -58,7 +58,8 @@ class RunState:
         self.latest_values[event.kind] = event.values
         self.speed.add(event)
         match event.kind:
-            case "plan":
+            # A script always reports its rollback, but another rank's progress may arrive before that report.
+            case "plan" if "is_attached" not in event.values:
                 self._launch_step = event.step
             case "ticks":
                 self.total.add(event)
