@@ -130,3 +130,13 @@ def test_no_port_of_a_run_answers_plaintext(hosts):
             assert reply in ("", TLS_ALERT)
     run.finish()
     assert_equals_one_host(run.folder, "-w 1 --steps 200")
+
+
+def test_verbose_shows_the_log_of_a_remote_agent_on_stderr(hosts, tmp_path):
+    a, b, _ = hosts
+    log = tmp_path / "stderr"
+    with log.open("w") as stderr:
+        output = Run(a, "--hosts a,b --verbose", stderr=stderr).finish()
+    assert f"Host b: The agent at {b.address} executes 'start'" in log.read_text()
+    assert "The agent at" not in output
+    assert_clean(*hosts)

@@ -108,3 +108,13 @@ os.scandir = refuse
 def test_a_parent_folder_need_not_be_readable(tmp_path, home):
     code = UNLISTED.format(home=str(home)) + ENTER.format(outputs=str(tmp_path / "trial" / "outputs"))
     assert run(code + "print(open('out/small.txt').read())", home).stdout == "s\n"
+
+
+def test_a_cache_variable_may_start_with_a_tilde(tmp_path, home, monkeypatch):
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("HF_HOME", "~/work/data")
+    code = "import tempfile; tempfile.tempdir = '/dev/shm'\n"  # otherwise all of tmp_path is a temporary folder
+    code += ENTER.format(outputs=str(tmp_path / "trial" / "outputs"))
+    done = run(code + "pathlib.Path(os.environ['HF_HOME'], 'a/b').expanduser().write_text('new')", home)
+    assert done.returncode == 0, done.stderr
+    assert (home / "work/data/a/b").read_text() == "new"
