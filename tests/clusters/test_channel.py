@@ -81,7 +81,7 @@ def test_a_call_raises_the_error_of_the_handler(ends, serve, error):
     assert str(caught.value) == str(error)
 
 
-@pytest.mark.parametrize("data", [b"", b"\xff" * 8, b"\1\0\0\0\xc1", b"\1\0\0\0\x08", b"\7\0\0\0\x81\xa5$call\0"])
+@pytest.mark.parametrize("data", [b"", b"\xff" * 8, b"\1\0\0\0\xc1", b"\1\0\0\0\x07", b"\x08\0\0\0\x81\xa5$call\0"])
 def test_a_closed_or_corrupt_stream_fails_pending_and_later_calls(ends, serve, data):
     channel = serve(ends[0], silence_s=1000)
     with ThreadPoolExecutor(1) as pool:
