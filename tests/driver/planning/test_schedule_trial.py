@@ -26,6 +26,7 @@ from weft.driver.planning.auto_choices import Resolved
 from weft.driver.request import make_config, open_cluster
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
+from weft.job.measurements import remaining_candidates
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     MAX_CANDIDATES,
@@ -88,7 +89,7 @@ class Takes:
         while going:
             for k in going:
                 took[k].append(self.pace(turn) * self.seconds.get(names[k], 1.0))
-            going, turn = schedule_trial.remaining_candidates(took, order.turns), turn + 1
+            going, turn = remaining_candidates(took, order.turns), turn + 1
         return took
 
 
@@ -260,7 +261,7 @@ def race(seconds: Sequence[float], pace_sd: float, own_sd: float, seed: int) -> 
         pace = paces[len(took[going[0]])]
         for k in going:
             took[k].append(pace * seconds[k] * math.exp(draw.gauss(0, own_sd)))
-        going = schedule_trial.remaining_candidates(took, schedule_trial.MAX_TURNS)
+        going = remaining_candidates(took, schedule_trial.MAX_TURNS)
     found = schedule_trial.steps_of(dict(enumerate(took)))
     return min(found, key=found.__getitem__), took
 
