@@ -229,7 +229,7 @@ SCRIPTS = """
 import sys
 from functools import partial
 from pathlib import Path
-from tests.scripts import test_laws as laws
+from tests.scripts.attached import test_laws as laws
 
 def on_gpus(script, attach):
     run = attach()

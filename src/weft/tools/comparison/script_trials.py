@@ -86,7 +86,7 @@ class ScriptTrials(Trials):
         request = msgspec.structs.replace(request, deadline_s=self.asked.settings.get("deadline_s"))
         if entry.text != BASELINE:
             return msgspec.structs.replace(self.script.with_workers(self.asked.workers), request=request)
-        alone = {"threads": entry.options.get("threads"), "is_apart": False, "bytes_per_s": 0.0}
+        alone = {"threads": entry.options.get("threads"), "is_virtual_network": False, "bytes_per_s": 0.0}
         return msgspec.structs.replace(
             self.script.with_workers(1), request=msgspec.structs.replace(request, options={}), **alone
         )
