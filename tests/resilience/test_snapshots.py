@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import math
-import os
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 import safetensors.torch
 import torch
 from tests.support.state_equality import assert_same
 
+from weft.clusters.agents.keeper import Keeper
+from weft.clusters.agents.routes import DISK, RoutedStore
+from weft.driver.supervision.snapshots import Snapshots
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
-from weft.resilience.checkpoint.in_memory import EncodedParts, load_snapshot
-from weft.resilience.checkpoint.state import encode_meta
-from weft.resilience.checkpoint_copies import copy_checkpoint, verified_manifest, write_snapshot
+from weft.resilience.checkpoint.writer import PartWriter
+from weft.resilience.checkpoint_copies import copy_checkpoint
+from weft.resilience.checkpoint_files import verified_manifest
 from weft.resilience.checkpoint_folder import list_checkpoints
 from weft.resilience.intervals import OVERHEAD, SaveTimer, background_interval_s, blocking_interval_s
-from weft.resilience.snapshots import DATA_OFFSET, Snapshot, create_slots, open_slots
+from weft.runtime.checkpointing import SnapshotDestination
+from weft.storage.run_folder import RunFolder
 
 PARTS = {
     "common": {"model": {"w": torch.arange(12.0).view(3, 4).T, "empty": torch.zeros(0, 2)}, "step": 7},
@@ -27,47 +34,94 @@ PARTS = {
 
 
 @pytest.fixture
-def slots():
-    with create_slots() as paths, open_slots(paths) as opened:
-        written = EncodedParts(PARTS).write(opened[0], DATA_OFFSET)
-        opened[0].commit(Snapshot(step=7, world=2, meta=encode_meta({"seed": 1}), parts=written, spare=[]), 1)
-        yield opened
+def snapshots(tmp_path):
+    """A catalog for three hosts with one worker each. Host 0 is the launcher's, and the keepers share this process."""
+
+    def call_keeper(host, method, args):
+        if host not in session.connected_hosts:
+            raise ConnectionError(0, "lost")
+        return getattr(keepers[host], method)(**msgspec.to_builtins(args, builtin_types=[bytes]))
+
+    keepers = [Keeper(lambda op, **args: catalog.handle(0, op, args), "127.0.0.1", "") for _ in range(3)]
+    session = SimpleNamespace(
+        is_local=True, spans_hosts=True, connected_hosts=[0, 1, 2], own_host=0, host_of=int, call_keeper=call_keeper
+    )
+    catalog = Snapshots(session, RunFolder(tmp_path), SimpleNamespace(keep=3, port=1), in_memory=True)
+    yield catalog
+    for keeper in keepers:
+        keeper.retain([], {})
 
 
-def test_a_snapshot_loads_what_was_saved(slots):
-    loaded = load_snapshot(slots[0].path)
-    assert (loaded.step, loaded.world, loaded.meta) == (7, 2, {"seed": 1})
-    assert_same(loaded.parts, PARTS)
+def take(snapshots, step, commits=True):
+    def call(op, **args):
+        return snapshots.handle(0, op, args)
+
+    sequence = call("begin", may_skip=True)
+    if not sequence:
+        return False
+    written = []
+    for member, (name, state) in enumerate(parts_at(step).items()):
+        written += PartWriter().write(
+            {name: state}, SnapshotDestination(partial(call, sequence=sequence, member=member)), 0
+        )
+    manifest = msgspec.json.encode(checkpoint.Manifest(step=step, world=3, meta={}, parts=written))
+    if commits:
+        call("commit", sequence=sequence, manifest=manifest, spare=[], is_required=False, to_disk=False)
+    return True
 
 
-def test_an_unfinished_snapshot_does_not_count(slots):
-    EncodedParts(PARTS).write(slots[1], DATA_OFFSET)
-    with open_slots([slot.path for slot in slots]) as (older, newer):
-        assert (older.record(), newer.record().step) == (None, 7)
+def parts_at(step):
+    return {name: state | {"now": torch.tensor(step)} for name, state in PARTS.items()}
 
 
-def test_a_slot_is_not_overwritten_while_it_is_read(slots):
-    assert slots[0].lock(exclusive=False)
-    with open_slots([slots[0].path]) as (writer,):
-        assert not writer.lock(exclusive=True)
+def assert_holds(snapshots, snapshot, step):
+    store = RoutedStore(snapshots.locate(snapshot, 0)["routes"], lambda op, **args: snapshots.handle(0, op, args), "")
+    assert_same(checkpoint.load_from(store, snapshot.manifest, Path()).parts, parts_at(step))
 
 
-def test_closing_a_slot_unlocks_it_although_a_child_has_inherited_it(slots):
-    with open_slots([slots[0].path]) as (reader,):
-        assert reader.lock(exclusive=False)
-        inherited = os.dup(reader.fd)
-    try:
-        assert slots[0].lock(exclusive=True)
-    finally:
-        os.close(inherited)
+def test_an_unfinished_snapshot_does_not_count(snapshots):
+    for step in range(1, 6):
+        take(snapshots, step, commits=step < 5)
+    snapshots.refresh()
+    assert_holds(snapshots, snapshots.newest, 4)
+    assert len(snapshots.call(1, "paths")) == 2
+    with pytest.raises(OSError, match="this attempt has ended"):
+        snapshots.handle(0, "create", {"sequence": 5, "member": 0, "file": "late"})
 
 
-def test_a_snapshot_becomes_the_checkpoint_that_the_workers_would_write(slots, tmp_path):
-    saved = write_snapshot(slots[0], slots[0].record(), tmp_path / "background", keep=3)
-    direct = checkpoint.save(tmp_path / "direct", PARTS, step=7, world=2, meta={"seed": 1}, keep=3)
-    assert verified_manifest(saved.path).parts == verified_manifest(direct.path).parts
-    assert_same(checkpoint.load(saved.path).parts, PARTS)
-    assert sum(len(safetensors.torch.load_file(path)) for path in saved.path.glob("*.safetensors")) == 4
+def test_a_snapshot_is_not_overwritten_while_it_is_read(snapshots):
+    snapshots.session.spans_hosts = False
+    take(snapshots, 1)
+    with snapshots.reading() as first:
+        assert [take(snapshots, step) for step in (2, 3)] == [True, False]
+        assert_holds(snapshots, first, 1)
+    assert take(snapshots, 3)
+
+
+def test_the_loss_of_a_host_leaves_the_newest_mirrored_snapshot(snapshots):
+    for step in range(1, 7):
+        assert take(snapshots, step)
+        if step <= 2:
+            snapshots._mirror(snapshots.newest)
+    snapshots.session.connected_hosts.remove(1)
+    snapshots.refresh()
+    assert_holds(snapshots, snapshots.newest, 2)
+    snapshots.session.connected_hosts.remove(2)
+    snapshots.refresh()
+    assert snapshots.newest is None
+
+
+def test_other_hosts_can_read_only_the_files_of_checkpoints(snapshots):
+    with pytest.raises(PermissionError):
+        snapshots.handle(0, "read", {"host": DISK, "name": __file__, "offset": 0, "count": 1})
+
+
+def test_a_snapshot_becomes_the_checkpoint_that_the_workers_would_write(snapshots, tmp_path):
+    take(snapshots, 7)
+    saved = snapshots.write(snapshots.newest, tmp_path / "background")
+    direct = checkpoint.save(tmp_path / "direct", parts_at(7), step=7, world=3, meta={}, keep=3)
+    assert verified_manifest(saved.path) == verified_manifest(direct.path)
+    assert sum(len(safetensors.torch.load_file(path)) for path in saved.path.glob("*.safetensors")) == 7
 
 
 def test_a_damaged_checkpoint_is_not_copied(tmp_path):
@@ -75,7 +129,7 @@ def test_a_damaged_checkpoint_is_not_copied(tmp_path):
     assert_same(checkpoint.load(copy_checkpoint(saved.path, tmp_path / "good", 3, ()).path).parts, PARTS)
     part = next(saved.path.glob("*.safetensors"))
     part.write_bytes(part.read_bytes()[:-1] + b"\x55")
-    with pytest.raises(CheckpointError, match="checksums"):
+    with pytest.raises(CheckpointError, match="checksum"):
         copy_checkpoint(saved.path, tmp_path / "bad", 3, ())
     assert not list_checkpoints(tmp_path / "bad")
 

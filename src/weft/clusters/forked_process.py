@@ -18,7 +18,7 @@ from weft.clusters.base import (
     ProcessHandle,
     resolve,
 )
-from weft.clusters.gateway import LauncherStore
+from weft.clusters.gateway import LauncherStore, shared_client
 from weft.clusters.links import GroupTransport
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
@@ -109,6 +109,8 @@ def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -
         if handle.spec.device == "cpu":  # otherwise torch's optimizers create a CUDA context in every CPU worker
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
         if namespace is not None:
+            if handle.spec.payload.get("gateway"):  # it cannot be reached from another namespace
+                shared_client(handle.spec.payload["gateway"])
             handle.enter(namespace)
         resolve(handle.spec.entry)(handle)
         code = 0

@@ -11,6 +11,7 @@ import struct
 import threading
 from collections.abc import Callable
 from contextlib import closing, nullcontext
+from functools import cache
 from typing import Any
 
 from weft.clusters.channel import CALL_S, answer, result_of
@@ -71,6 +72,12 @@ class GatewayClient:
         except Closed as error:
             raise ConnectionError(0, "the connection to this host's agent was closed") from error
         return result_of(replies[0])
+
+
+@cache
+def shared_client(name: str) -> GatewayClient:
+    """Return this process's lasting connection to a gateway, for use by its main thread."""
+    return GatewayClient(name)
 
 
 class LauncherStore:

@@ -9,14 +9,18 @@ from torch import Tensor
 from weft.config import COMMON_PART
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
-from weft.resilience.checkpoint import Difference, largest_difference
+from weft.resilience.checkpoint import Difference, StoredTensor, largest_difference
 from weft.storage.run_folder import RunFolder
 
 
 def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
     """Return the floating-point model state from the latest intact checkpoint of a run."""
+    return dict(checkpoint.materialize(_stored_parameters(run_dir)))
+
+
+def _stored_parameters(run_dir: str | Path) -> dict[str, Tensor | StoredTensor]:
     folder = RunFolder.open(run_dir)
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
     if found is None:
         why = "; ".join(skipped) or "none was saved"
         raise CheckpointError(f"The run {str(run_dir)!r} has no intact checkpoint: {why.removesuffix('.')}.")
@@ -24,7 +28,9 @@ def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
     assert isinstance(state, dict)
     model = state["model"]
     assert isinstance(model, dict)
-    return {str(name): t for name, t in model.items() if isinstance(t, Tensor) and t.is_floating_point()}
+    return {
+        str(name): t for name, t in model.items() if isinstance(t, Tensor | StoredTensor) and t.dtype.is_floating_point
+    }
 
 
 def diff_runs(run_a: str | Path, run_b: str | Path) -> Difference:
@@ -33,4 +39,4 @@ def diff_runs(run_a: str | Path, run_b: str | Path) -> Difference:
     The result holds both the absolute difference and the difference relative to the norm of all parameters of
     ``run_a``.
     """
-    return largest_difference(final_parameters(run_a), final_parameters(run_b))
+    return largest_difference(_stored_parameters(run_a), _stored_parameters(run_b))

@@ -11,6 +11,8 @@ from weft.job.saving import Saving
 from weft.patterns.facts import Facts
 from weft.utils.run_origin import ProcessEnvironment
 
+SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot
+
 
 class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The step and data position at which the attempt started, for workers that join later."""
@@ -27,10 +29,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     facts: Facts | None = None
     total_steps: int = 0
     saving: Saving = Saving()
-    slots: list[str] = []  # the paths of the launcher's snapshot slots
     mtbf_s: float = 0.0  # the observed mean time between failures, or 0
-    is_spread: bool = False  # some processes cannot reach the run folder, so all saving goes through the slots
-    gateway: str = ""  # set by a remote agent, through which its processes reach the slots
+    is_spread: bool = False  # some processes may not reach the run folder, so every checkpoint is a snapshot first
+    hosts: tuple[tuple[int, ...], ...] = ()  # the workers on each host of such a run
+    gateway: str = ""  # set by the agent: its socket, through which a process calls the launcher
+    key: str = ""  # set by the agent: the path of the run's key file on its host
     per_host: int = 1  # the largest number of workers on one host
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked

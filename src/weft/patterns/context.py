@@ -85,7 +85,7 @@ class Context:
             )
 
 
-@dataclass(frozen=True)
+@dataclass
 class Resume:
     """The contents of the checkpoint from which a role resumes."""
 

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import psutil
@@ -26,19 +26,29 @@ from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.utils.shell_commands import weft_command
 
-VERSION = 1
+VERSION = 2  # format 1 has no slices and no frozen files, and one checksum per tensor
 MANIFEST = "manifest.json"
+FROZEN = "frozen"  # the folder beside the checkpoints with the files that they share, and the prefix of those files
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The manifest's entry for one checkpoint file, with its size, its checksums and the structure of its state."""
+class Region(msgspec.Struct, frozen=True, array_like=True):
+    """A rectangular part of the tensor ``key``."""
 
-    name: str
+    key: str
+    offsets: tuple[int, ...]
+    sizes: tuple[int, ...]
+
+
+class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The manifest's entry for one file, which holds either a process's state or slices of the common state."""
+
+    name: Annotated[str, msgspec.Meta(pattern=r"^\w[\w.-]*$")]
     bytes: int  # the size of the file
     header_bytes: int
     header_crc32: int
-    crc32: dict[str, int]  # by tensor, in file order
+    crc32: dict[str, list[int] | int] = {}  # of each piece of each tensor
     state: Any  # the state's tree, with {"$tensor": name} in place of each tensor
+    slices: dict[str, Region] = {}  # by name in the file
 
     @property
     def file(self) -> str:
@@ -55,6 +65,17 @@ def check_name(name: str) -> None:
 
 def file_of(name: str) -> str:
     return f"{name}.safetensors"
+
+
+def is_frozen(file: str) -> bool:
+    return file.startswith(f"{FROZEN}-")
+
+
+def path_of(checkpoint: Path, file: str) -> Path:
+    """Return the path of a checkpoint's file. A new frozen file stays in the staging folder until the commit."""
+    if is_frozen(file) and not os.path.exists(checkpoint / file):
+        return checkpoint.parent / FROZEN / file
+    return checkpoint / file
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -104,15 +125,23 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     that a writer that was suspended cannot delete the work of its replacement. A damaged checkpoint stays available for
     inspection until it is too old.
 
-    The ``seconds`` field of the result measures only this call.
+    In the result, ``seconds`` measures only this call, and ``bytes`` excludes frozen files that were stored before.
     """
     start = time.perf_counter()
     step, parts = manifest.step, manifest.parts
-    data = _seal(msgspec.json.format(msgspec.json.encode(manifest), indent=1)[1:])
+    data = _seal(msgspec.json.encode(manifest)[1:])
     if is_too_deep(data):
         raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
     root, path = staging.parent, _free_name(staging.parent, step)
     with writing(path, len(data)):
+        written = [part for part in parts if path_of(staging, part.file).parent == staging]
+        frozen = [part.file for part in written if is_frozen(part.file)]
+        if frozen:
+            (root / FROZEN).mkdir(exist_ok=True)
+            for name in frozen:
+                os.replace(staging / name, root / FROZEN / name)
+            fsync_directory(root / FROZEN)
+            fsync_directory(root)
         with (staging / MANIFEST).open("wb") as file:
             file.write(data)
             file.flush()
@@ -122,7 +151,8 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
         fsync_directory(root)
     with writing(root):
         _prune(root, path, keep, spare)
-    return Saved(path, len(data) + sum(part.bytes for part in parts), time.perf_counter() - start)
+        _prune_frozen(root)
+    return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start)
 
 
 def _free_name(root: Path, step: int) -> Path:
@@ -142,6 +172,20 @@ def _prune(root: Path, newest: Path, keep: int, spare: Collection[int]) -> None:
             _remove(path)
         elif _looks_intact(path):
             kept.add(step)
+
+
+def _prune_frozen(root: Path) -> None:
+    """Delete the frozen files that no checkpoint refers to."""
+    unused = {path.name for path in (root / FROZEN).glob(f"{FROZEN}-*")}
+    if not unused or any(root.glob(".saving-*")):  # another writer may rely on any of them
+        return
+    for path in list_checkpoints(root):
+        try:
+            unused -= {part.file for part in read_encoded_manifest(path).parts}
+        except CheckpointError:  # the user may still restore that manifest
+            return
+    for name in unused:
+        (root / FROZEN / name).unlink(missing_ok=True)
 
 
 def _remove(path: Path) -> None:
@@ -178,10 +222,10 @@ def read_encoded_manifest(path: Path) -> Manifest:
     head = _SEAL.match(data)
     if not head or data != _seal(data[head.end() :], int(head[1])):
         raise damaged(path, f"{MANIFEST} does not match its checksum, or belongs to another program")
-    if int(head[1]) != VERSION:
+    if not 1 <= int(head[1]) <= VERSION:
         raise CheckpointError(
-            f"Checkpoint {path} has format {int(head[1])}, but this version of Weft reads format {VERSION}. Use the "
-            "version of Weft that saved it."
+            f"Checkpoint {path} has format {int(head[1])}, but this version of Weft reads formats 1 to {VERSION}. "
+            "Use the version of Weft that saved it."
         )
     try:
         return decode_json(b"{" + data[head.end() :], Manifest)
@@ -192,7 +236,13 @@ def read_encoded_manifest(path: Path) -> Manifest:
 def wrong_files(path: Path, manifest: Manifest) -> list[str]:
     """List the files that are missing, unexpected or of the wrong size."""
     expected = {part.file: part.bytes for part in manifest.parts}
-    found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
+    try:
+        found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
+    except OSError as error:
+        return [f"its files cannot be listed ({error.strerror})"]
+    for name in filter(is_frozen, expected):
+        with contextlib.suppress(OSError):
+            found[name] = path_of(path, name).lstat().st_size
     found.pop(MANIFEST, None)  # another process may be pruning this checkpoint
     problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
     for name, size in expected.items():
@@ -206,11 +256,14 @@ def wrong_files(path: Path, manifest: Manifest) -> list[str]:
 def _looks_intact(path: Path) -> bool:
     try:
         return not wrong_files(path, read_encoded_manifest(path))
-    except (CheckpointError, FileNotFoundError):
+    except CheckpointError:
         return False
 
 
-def damaged(path: Path, why: str) -> DamagedCheckpoint:
+def damaged(path: Path, *problems: str) -> DamagedCheckpoint:
+    why = "; ".join(problems[:3])
+    if len(problems) > 3:
+        why += f" (and {len(problems) - 3} more)"
     return DamagedCheckpoint(
         f"Checkpoint {path} is damaged: {why}. Restore it from a copy, or resume from an older one "
         f"({weft_command('ckpt', 'list', path.parent.parent)} shows which are good)."

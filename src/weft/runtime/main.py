@@ -28,9 +28,10 @@ from weft.patterns.training.task_device import explaining_device_errors
 from weft.resilience import checkpoint
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.task_faults import inject_task_faults
-from weft.runtime.checkpointing import Saver, joiner_resume, load_checkpoint, saving_pattern
+from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
 from weft.runtime.reporter import Reporter
+from weft.runtime.resuming import joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import DATA
@@ -105,7 +106,7 @@ def find_checkpoint(handle: ProcessHandle) -> None:
     found = None
     skipped = []
     for root in handle.spec.payload["roots"]:
-        other, problems = checkpoint.newest_good(Path(root))
+        other, problems = checkpoint.newest_good(Path(root), only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
         skipped += problems
         if found is None or (other is not None and other.step > found.step):
             found = other
@@ -135,7 +136,7 @@ def work(handle: ProcessHandle) -> None:
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
     reporter = Reporter(handle, Usage(device), config.workers, pattern.leader(config.workers))
-    saver = Saver(job, reporter)
+    saver = Saver(job, reporter, rank)
     resume: Resume | None = None
     if job.resume_from:
         resume = load_checkpoint(job, pattern, rank)

@@ -212,14 +212,14 @@ def test_another_programs_manifest_is_refused(tmp_path: Path, content: bytes) ->
 def test_a_newer_format_is_refused_as_such(saved: Path) -> None:
     file = saved / "manifest.json"
     body = b'"something": "new"}'
-    newer = b'{"weft_checkpoint": 2, "crc32": "%08x",\n' % zlib.crc32(body, 2) + body
+    newer = b'{"weft_checkpoint": 3, "crc32": "%08x",\n' % zlib.crc32(body, 3) + body
     with (
         changed(file, newer),
-        pytest.raises(CheckpointError, match="has format 2, but this version of Weft reads format 1") as e,
+        pytest.raises(CheckpointError, match="has format 3, but this version of Weft reads formats 1 to 2") as e,
     ):
         load(saved)
     assert not isinstance(e.value, DamagedCheckpoint)
-    relabelled = file.read_bytes().replace(b'"weft_checkpoint": 1', b'"weft_checkpoint": 2', 1)
+    relabelled = file.read_bytes().replace(b'"weft_checkpoint": 2', b'"weft_checkpoint": 1', 1)
     with changed(file, relabelled):
         assert_damaged(saved, "manifest.json")
 

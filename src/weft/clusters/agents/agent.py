@@ -13,8 +13,9 @@ from typing import Any
 
 import msgspec
 
+from weft.clusters.agents.keeper import KeeperProcess
 from weft.clusters.agents.kept_copy import KeptCopy, discard_copy, path_of_copy
-from weft.clusters.agents.remote_storage import send_file
+from weft.clusters.agents.remote_storage import receive_file, send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
@@ -42,12 +43,16 @@ class Agent(contextlib.ExitStack):
         super().__init__()
         self.fork_server, self.call, self.address, self.key = fork_server, call, address, key
         self.gateway = self.enter_context(contextlib.closing(Gateway(call)))
+        self.keeper = self.enter_context(contextlib.closing(KeeperProcess(call, address, key)))
 
     def execute(self, command: dict[str, Any]) -> None:
         for link in command.get("links", ()):
             link["gateway"] = self.gateway.name
             if not link["is_local"]:
                 link.update(host=self.address, key=self.key)
+        for member in command.get("members", ()):
+            if "gateway" in member["payload"]:
+                member["payload"].update(gateway=self.gateway.name, key=self.key)
         logger.debug("The agent at %s executes %r", self.address, command["do"])
         self.fork_server.send(command)
 
@@ -70,6 +75,7 @@ class RemoteAgent(Agent):
         self.callback(channel.inbox.close)
         self.callback(channel.close)
         self.callback(self._release_copy)
+        self.callback(self.keeper.close)  # first, because it may be writing to the copy
         channel.handle = self._handle
 
     @cached_property
@@ -130,8 +136,6 @@ class RemoteAgent(Agent):
             payload["config"]["key"] = self.key
         if payload.get("run_dir"):
             payload["run_dir"] = str(self.scratch)
-        if payload.get("slots"):
-            payload["gateway"] = self.gateway.name
 
     def _task_for(self, task: dict[str, Any], folder: Callable[[], Path]) -> dict[str, Any]:
         """Return a reference to ``task`` that is valid here. Its file goes into ``folder`` unless this host has it."""
@@ -153,7 +157,9 @@ class RemoteAgent(Agent):
             path.unlink()
 
     def _handle(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:
-        """Answer the launcher's calls, which all concern this host's copy of the run."""
+        """Answer the launcher's calls, which concern this host's snapshots and its copy of the run."""
+        if op == "keeper":
+            return self.keeper(**args)
         if op == "keep":
             self._release_copy()
             self.copy = KeptCopy.unless_shared(**args)
@@ -166,7 +172,7 @@ class RemoteAgent(Agent):
             folder, self._source = self.copy.folder.path, args["source"]
             task = self._task_for(args["config"]["task"], lambda: folder)
             return self.copy.write_settings(args["config"] | {"task": task}, args["origin"])
-        return self.copy.storage.handle(0, op, args)
+        return receive_file(self.copy.folder.path, **args)
 
     def _release_copy(self) -> None:
         copy, self.copy = self.copy, None

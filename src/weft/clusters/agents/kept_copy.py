@@ -11,13 +11,10 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.agents.remote_storage import StorageServer
 from weft.config import Config
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
-from weft.resilience.checkpoint_copies import write_snapshot
-from weft.resilience.checkpoint_folder import list_checkpoints, step_of
-from weft.resilience.snapshots import create_slots, open_slots
+from weft.resilience.checkpoint_folder import list_checkpoints
 from weft.storage.run_folder import ORIGIN, RunFolder
 
 #: The settings of a copy. It resumes on its own host, unless the user names others.
@@ -44,40 +41,27 @@ def discard_copy(path: Path) -> None:
 
 
 class KeptCopy(contextlib.ExitStack):
-    """A run folder with two snapshot slots. Closing it writes the newest snapshot to disk, or removes it if it is
-    empty.
-    """
+    """A locked run folder, into which the keeper writes checkpoints. Closing it removes it if it has none."""
 
-    def __init__(self, path: Path, in_memory: bool) -> None:
+    def __init__(self, path: Path) -> None:
         super().__init__()
-        self.folder, self._keep = RunFolder(path), 1
+        self.folder = RunFolder(path)
         if self.folder.origin().resumed_by is not None:
             raise RunFolderError(f"The run was already resumed from its copy in {str(path)!r}.")
         for each in (self.folder.checkpoints, self.folder.logs):
             each.mkdir(parents=True, exist_ok=True)
         self.callback(lambda: None if list_checkpoints(self.folder.checkpoints) else discard_copy(path))
         self.enter_context(self.folder.locked())
-        self.storage = StorageServer(self.enter_context(create_slots(None if in_memory else path)), self.folder)
-        self.callback(self._finish)
 
     @classmethod
-    def unless_shared(cls, original: str, run_id: str, in_memory: bool) -> KeptCopy | None:
+    def unless_shared(cls, original: str, run_id: str) -> KeptCopy | None:
         """Start a copy of the run folder ``original``, or return None if this host has that very folder."""
         with contextlib.suppress(WeftError):
             folder = RunFolder(Path(original))
             if folder.origin().id == run_id and folder.writer() is not None:  # a duplicate is not locked
                 return None
-        return cls(path_of_copy(original, run_id), in_memory)
+        return cls(path_of_copy(original, run_id))
 
     def write_settings(self, config: dict[str, Any], origin: dict[str, Any]) -> None:
         self.folder.write(ORIGIN, origin | {"resumed_by": None})  # which from now on refers to the copy itself
         self.folder.write_config(msgspec.convert(config | ON_ONE_HOST, Config, strict=False))
-        self._keep = config["keep"]
-
-    def _finish(self) -> None:
-        self.storage.close()
-        root = self.folder.checkpoints
-        with contextlib.suppress(WeftError, OSError), open_slots(self.storage.slots) as slots:
-            snapshot = slots[-1].record()
-            if snapshot is not None and snapshot.step > max(map(step_of, list_checkpoints(root)), default=0):
-                write_snapshot(slots[-1], snapshot, root, self._keep)

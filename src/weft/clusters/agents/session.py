@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -20,7 +20,7 @@ import msgspec
 
 from weft.clusters.agents import placement
 from weft.clusters.agents.agent import Agent
-from weft.clusters.agents.remote_storage import StorageServer
+from weft.clusters.agents.remote_storage import receive_file
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server_client import ForkServerClient, here
@@ -32,6 +32,8 @@ from weft.storage.run_folder import DATA, RunFolder
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
 
 logger = logging.getLogger(__name__)
+
+SnapshotHandler = Callable[[Hashable, str, dict[str, Any]], Any]  # takes the client, the operation and its arguments
 
 
 @dataclass(eq=False)
@@ -82,7 +84,7 @@ class AgentSession(Session):
         self._placement: list[Node] = []  # by process ID
         self._started: list[Node] = []
         self._lost: list[SessionEvent] = []
-        self._storage: StorageServer | None = None
+        self._storage: tuple[SnapshotHandler, RunFolder] | None = None
         self._store, self._changed = dict[str, str](), threading.Condition()
         self._starts = itertools.count()
         self._announcements: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
@@ -152,6 +154,28 @@ class AgentSession(Session):
     def is_first_worker_here(self) -> bool:
         return self._placement[0].channel is None
 
+    @property
+    def connected_hosts(self) -> list[int]:
+        return sorted({node.host for node in self.nodes})
+
+    @property
+    def own_host(self) -> int | None:
+        """The launcher's host, if it has an agent."""
+        return next((node.host for node in self.nodes if node.channel is None), None)
+
+    def host_of(self, member: int) -> int:
+        return self._node_of(member).host
+
+    def call_keeper(self, host: int, method: str, args: dict[str, Any]) -> Any:
+        """Call the keeper of the first agent on ``host``, from any thread. Raise ConnectionError if it is lost."""
+        node = next((node for node in self.nodes if node.host == host), None)
+        if node is None:
+            raise ConnectionError(0, "its host is lost")
+        if node.channel is not None:
+            return node.channel.call("keeper", method=method, args=args)
+        assert self._agent is not None
+        return self._agent.keeper(method, args)
+
     def copy_holder(self) -> Node | None:
         """Return an agent on another host that can keep a copy of the run, preferably not on the first one listed."""
         nodes = self.nodes if self.keeps_copy else []
@@ -186,18 +210,21 @@ class AgentSession(Session):
     # Calls from the workers
 
     @contextlib.contextmanager
-    def serving(self, slots: Sequence[str], folder: RunFolder) -> Iterator[None]:
-        """Let the workers use the launcher's snapshot slots and run folder."""
-        self._storage = StorageServer(slots, folder)
+    def serving(self, snapshots: SnapshotHandler, folder: RunFolder) -> Iterator[None]:
+        """Pass the workers' calls about snapshots to ``snapshots``, and accept files for the run folder."""
+        self._storage = snapshots, folder
         try:
             yield
         finally:
-            self._storage.close()
             self._storage = None
 
     def handle(self, channel: Channel | None, op: str, args: dict[str, Any]) -> Any:
         if op not in ("set", "get"):
-            return self._storage and self._storage.handle((channel, args["client"]), op, args)
+            if self._storage is None:
+                return None
+            snapshots, folder = self._storage
+            client = channel, args.pop("client")
+            return receive_file(folder.path, **args) if op == "put" else snapshots(client, op, args)
         with self._changed:
             store = self._store
             if op == "set":
@@ -255,9 +282,7 @@ class AgentSession(Session):
         return self._sources.get(place, b"")
 
     def _reset(self) -> None:
-        """Forget the previous processes' addresses and locks."""
-        if self._storage is not None:
-            self._storage.close()
+        """Forget the previous processes' addresses."""
         with self._changed:
             self._store = {}
             self._changed.notify_all()

@@ -90,11 +90,11 @@ class Attempt:
             facts=prepared.facts,
             total_steps=prepared.total_steps,
             saving=prepared.saving,
-            slots=run.saver.slots,
             pause_at=run.pause_at,
             mtbf_s=run.saver.mtbf_s,
-            is_spread=run.saver.is_spread,
-            resume_from=run.saver.stage(found.path) if found else "",
+            is_spread=not run.session.is_local,
+            hosts=() if run.session.is_local else run.session.hosts,
+            resume_from=found.path if found else "",
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [

@@ -1,4 +1,4 @@
-"""The launcher's side of saving: it owns the snapshots, writes some to disk, and keeps the second copy up to date."""
+"""The launcher's side of saving: it has some snapshots written to disk, and keeps the second copy up to date."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, sk
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.host_copy import HostCopy
 from weft.driver.supervision.run_copy import update_copy
+from weft.driver.supervision.snapshots import Snapshots
 from weft.errors import CheckpointError, RunFolderError
 from weft.events import Event
+from weft.job.spec import SNAPSHOT
 from weft.report.run_log import RunLog
-from weft.resilience.checkpoint_copies import stage_checkpoint, verified_manifest, write_snapshot
-from weft.resilience.checkpoint_folder import Saved, list_checkpoints, step_of
+from weft.resilience.checkpoint_files import verified_manifest
+from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, step_of
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
-from weft.resilience.snapshots import Snapshot, create_slots, open_slots
 from weft.storage.run_folder import RunFolder
 
 RETRY_S = 0.5
@@ -34,25 +35,27 @@ class BackgroundSaver(contextlib.ExitStack):
     """Does the disk work in one thread, so that neither the workers nor the event loop wait for it.
 
     Attributes:
-        slots: The paths of the snapshot slots, or an empty list if the run takes no snapshots.
-        is_spread: Whether the processes may be on other hosts, where they cannot use the run folder.
+        snapshots: The catalog of snapshots, or None if the workers are threads, which take none.
         failures: The number of failures so far, which shortens the interval between writes.
     """
 
     def __init__(self, prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> None:
         super().__init__()
         self.config, self.folder, self.log, self.failures = prepared.config, folder, log, 0
-        self.is_spread = not session.is_local
-        on_disk = folder.path if self.is_spread and not prepared.saving.in_memory else None
-        self.slots = self.enter_context(create_slots(on_disk)) if prepared.config.cluster != "inprocess" else []
+        self.snapshots: Snapshots | None = None
         self._news = deque[tuple[str, dict[str, str]]]()
-        if self.is_spread:
-            assert isinstance(session, AgentSession)
-            self.enter_context(session.serving(self.slots, folder))
-            if not getattr(prepared.pattern, "privacy", None):  # a copy would not know the budget that is spent later
-                self._news = self.enter_context(
-                    contextlib.closing(HostCopy(session, prepared, folder, self.slots))
-                ).pending_events
+        if isinstance(session, AgentSession):
+            saving = prepared.saving
+            self.snapshots = Snapshots(session, folder, self.config, saving.in_memory)
+            self.callback(self.snapshots.close)
+            self.enter_context(session.serving(self.snapshots.handle, folder))
+            if (saving.is_adaptive and saving.in_memory) or not session.is_local:
+                self.snapshots.start_keepers()
+            # A copy of a private run would not know the budget that is spent later.
+            if not session.is_local and not getattr(prepared.pattern, "privacy", None):
+                host_copy = HostCopy(session, prepared, folder, self.snapshots)
+                self.callback(host_copy.close)
+                self._news = host_copy.pending_events
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
         self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
@@ -68,6 +71,8 @@ class BackgroundSaver(contextlib.ExitStack):
         return (time.monotonic() - self._begun) / self.failures if self.failures else 0.0
 
     def on_event(self, event: Event) -> None:
+        if event.kind == "ticks" and self.snapshots is not None:
+            self.snapshots.is_restarting = False
         if event.kind == "saved":
             self._intact.add(Path(event.values["path"]))
             self._is_copy_due = bool(self.config.checkpoint_copy)
@@ -83,6 +88,8 @@ class BackgroundSaver(contextlib.ExitStack):
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
         writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
+        if self.snapshots is not None and self.snapshots.is_restarting and self.snapshots.session.spans_hosts:
+            writes = False  # leave the network to the workers
         if writes or self._is_copy_due:
             self._start(writes, self.config.deadline_s)
         return saved
@@ -98,26 +105,26 @@ class BackgroundSaver(contextlib.ExitStack):
             self._collect()
             self._start(writes=True, copy_s=wait_s)
             self._collect()
-            snapshot = self._newest_snapshot()[1]
+            snapshot = self.snapshots.newest if self.snapshots else None
             if "run" not in self._problems or snapshot is None or not snapshot.is_required:
                 return
             if should_give_up() or time.monotonic() - begun > wait_s:
                 raise CheckpointError(self._problems["run"])
             if not has_warned:
                 has_warned = True
-                text = f"The checkpoint of step {snapshot.step} exists only in memory. Waiting up to {wait_s:g} s"
-                self.log.emit("warning", text=f"{text} for the disk. Free some space now.")
+                text = f"The checkpoint of step {snapshot.manifest.step} exists only in memory."
+                self.log.emit("warning", text=f"{text} Waiting up to {wait_s:g} s for the disk. Free some space now.")
             self.log.on_idle()
             time.sleep(RETRY_S)
 
     def newest_step(self) -> int:
         """Return the step of the newest snapshot or checkpoint, without verifying it. No worker may be running."""
-        snapshot = self._newest_snapshot()[1]
+        snapshot = self._restorable_snapshot()
         return max([snapshot.step if snapshot else 0, *map(step_of, _readable(self.folder.checkpoints))])
 
     def newest(self) -> NewestCheckpoint | None:
         """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
-        slot, snapshot = self._newest_snapshot()
+        snapshot = self._restorable_snapshot()
         roots = checkpoint_roots(self.folder, self.config)[: 1 if "copy" in self._problems else None]
         on_disk = [path for root in roots for path in _readable(root)[::-1]]
         skipped = []
@@ -131,24 +138,18 @@ class BackgroundSaver(contextlib.ExitStack):
                 skipped.append(error.message)
                 self.log.emit("warning", text=skipped_warning(error.message))
         if snapshot is not None:
-            return summary_of(slot, snapshot.step, snapshot.world, snapshot.meta)
+            return summary_of(SNAPSHOT, snapshot.step, snapshot.world, snapshot.meta)
         if skipped:
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
 
-    def stage(self, path: str) -> str:
-        """Return a path from which every process can load the snapshot or checkpoint at ``path``."""
-        if path in self.slots or not self.is_spread:
-            return path
-        with writing(self.folder.path), open_slots(self.slots) as (older, newer):
-            older.lock(exclusive=True, timeout_s=self.config.deadline_s)
-            older.clear()
-            stage_checkpoint(Path(path), older, newer.sequence + 1)
-            return older.path
-
-    def _newest_snapshot(self) -> tuple[str, Snapshot | None]:
-        with open_slots(self.slots) as slots:
-            return (slots[-1].path, slots[-1].record()) if slots else ("", None)
+    def _restorable_snapshot(self) -> Manifest | None:
+        """Return the manifest of the newest snapshot whose files are all on connected hosts."""
+        if self.snapshots is None:
+            return None
+        self.snapshots.is_restarting = True
+        self.snapshots.refresh()
+        return self.snapshots.newest.manifest if self.snapshots.newest else None
 
     def _start(self, writes: bool, copy_s: float) -> None:
         self._is_copy_due = False
@@ -208,11 +209,12 @@ class BackgroundSaver(contextlib.ExitStack):
 
     def _write(self, root: Path) -> Saved | None:
         """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""
-        with open_slots(self.slots) as slots:
-            slot = next((slot for slot in reversed(slots) if slot.lock(exclusive=False)), None)
-            if slot is None or (snapshot := slot.record()) is None or self._has_intact(root, snapshot.step):
+        if self.snapshots is None:
+            return None
+        with self.snapshots.reading() as snapshot:
+            if snapshot is None or self._has_intact(root, snapshot.manifest.step):
                 return None
-            return write_snapshot(slot, snapshot, root, self.config.keep)
+            return self.snapshots.write(snapshot, root)
 
     def _has_intact(self, root: Path, step: int) -> bool:
         """Return True if ``root`` has an intact checkpoint of ``step`` or later."""

@@ -6,23 +6,21 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
-from weft.clusters.agents.remote_storage import WHOLE_FILES, RemoteSlot, send_file
+from weft.clusters.agents.remote_storage import WHOLE_FILES, send_file
 from weft.clusters.agents.session import AgentSession, Node
 from weft.driver.planning.prepare import Prepared
-from weft.errors import DamagedCheckpoint, WeftError
-from weft.resilience.checkpoint_copies import copy_snapshot, stage_checkpoint
+from weft.driver.supervision.snapshots import NETWORK_SHARE, Snapshot, Snapshots
+from weft.errors import CheckpointError, DamagedCheckpoint, PeerLost, WeftError
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
-from weft.resilience.snapshots import Snapshot, open_slots
-from weft.storage.run_folder import CONFIG, EVENTS, RunFolder
+from weft.storage.run_folder import CHECKPOINTS, CONFIG, EVENTS, RunFolder
 from weft.utils.shell_commands import weft_command
 
 POLL_S, RETRY_S, LAST_UPDATE_S = 0.25, 5.0, 20.0
-NETWORK_SHARE = 0.05  # of the time during which copies compete with training for the network
+MAX_LAG = 0.05  # the share of the run so far by which the copy may lag before a snapshot is sent
 
 
 class HostCopy:
@@ -32,14 +30,15 @@ class HostCopy:
         pending_events: Events for the run's log, as pairs of a kind and values.
     """
 
-    def __init__(self, session: AgentSession, prepared: Prepared, folder: RunFolder, slots: Sequence[str]) -> None:
-        self.session, self.prepared, self.folder, self.slots = session, prepared, folder, slots
+    def __init__(self, session: AgentSession, prepared: Prepared, folder: RunFolder, snapshots: Snapshots) -> None:
+        self.session, self.prepared, self.folder, self.snapshots = session, prepared, folder, snapshots
         self.pending_events = deque[tuple[str, dict[str, str]]]()
         self._identity = {"original": str(folder.path.absolute()), "run_id": folder.origin().id}
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
         self._sent: dict[str, int] = {}  # by name: a file's modification time or length, or a checkpoint's step
-        self._step = self._sequence = 0
+        self._step = 0
+        self._begun = self._copied_at = time.monotonic()
         self._closing, self._is_abandoned = threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="host-copy", daemon=True)
         self._thread.start()
@@ -48,6 +47,8 @@ class HostCopy:
         """Bring the copy up to date, or delete it if the run has finished."""
         self._is_abandoned = self.folder.result() is not None  # a transfer in progress would only delay the end
         self._closing.set()
+        if self._is_abandoned:
+            self.snapshots.close()
         self._thread.join(LAST_UPDATE_S)
         self._is_abandoned = True  # the agents may go on to serve another run
 
@@ -57,9 +58,10 @@ class HostCopy:
             try:
                 self._choose_holder()
                 begun = time.monotonic()
-                self._update()
+                if not self.snapshots.is_restarting:
+                    self._update()
                 pause_s, has_warned = max(POLL_S, (time.monotonic() - begun) / NETWORK_SHARE), False
-            except ConnectionError:  # the run reports the lost host, and the next update chooses another
+            except (ConnectionError, PeerLost):  # the run reports the lost host, and the next update chooses another
                 pause_s = POLL_S
             except (OSError, WeftError) as error:
                 if not has_warned:
@@ -98,22 +100,36 @@ class HostCopy:
         paths = list_checkpoints(self.folder.checkpoints)
         for path in paths:
             if path.name not in self._sent:
-                with contextlib.suppress(DamagedCheckpoint, FileNotFoundError), self._next_slot() as target:  # pruned
-                    stage_checkpoint(path, target, self._sequence, spare=[*map(step_of, paths)])
-                    target.publish(self.prepared.config.keep)
-                    self._step = step_of(path)
+                try:
+                    self._copy(path, step_of(path), spare=[*map(step_of, paths)])
+                except CheckpointError as error:
+                    if path.exists() and not isinstance(error, DamagedCheckpoint):  # it was not pruned
+                        raise
                 self._sent[path.name] = step_of(path)
-        with open_slots(self.slots) as (_, newest):
-            if newest.lock(exclusive=False) and (snapshot := newest.record()) and self._is_useful(snapshot):
-                with self._next_slot() as target:
-                    copy_snapshot(newest, snapshot, target, self._sequence)
-                self._step = snapshot.step
+
+        # Early in a run, snapshots shorten what the copy lacks. Later, the checkpoints do, with less wear on the disk.
+        now = time.monotonic()
+        if now - self._copied_at > MAX_LAG * (now - self._begun) or self._closing.is_set():
+            with self.snapshots.reading() as snapshot:
+                if snapshot is not None and self._is_useful(snapshot):
+                    self._copy(snapshot, snapshot.manifest.step, snapshot.spare)
         self._send_files()
+
+    def _copy(self, source: Snapshot | Path, step: int, spare: list[int]) -> None:
+        """Have the holder's keeper fetch a snapshot or checkpoint, after the events that lead up to it."""
+        assert self._holder is not None
+        self._send_files()
+        host = self._holder.host
+        root = str(Path(self._path, CHECKPOINTS))
+        files = self.snapshots.locate(source, host)
+        self.snapshots.call(host, "publish", **files, root=root, keep=self.prepared.config.keep, spare=spare)
+        self._step = max(self._step, step)
+        self._copied_at = time.monotonic()
 
     def _is_useful(self, snapshot: Snapshot) -> bool:
         """Return True if the snapshot is new, and the copy already has the checkpoint that it names as the best."""
         needed = [path for path in list_checkpoints(self.folder.checkpoints) if step_of(path) in snapshot.spare]
-        return snapshot.step > self._step and all(path.name in self._sent for path in needed)
+        return snapshot.manifest.step > self._step and all(path.name in self._sent for path in needed)
 
     def _choose_holder(self) -> None:
         if self._holder in self.session.nodes:
@@ -122,7 +138,7 @@ class HostCopy:
         if (holder := self._holder) is None:
             return
         try:
-            self._path = str(self._call("keep", **self._identity, in_memory=self.prepared.saving.in_memory))
+            self._path = str(self._call("keep", **self._identity))
         except BaseException:
             self._holder = None
             raise
@@ -131,19 +147,6 @@ class HostCopy:
         if self._path:
             self._send_files()
             self.pending_events.append(("copied", {"host": holder.name, "command": command}))
-
-    @contextlib.contextmanager
-    def _next_slot(self) -> Iterator[RemoteSlot]:
-        """Send the settings and events, and yield the holder's older slot."""
-        self._send_files()
-        self._sequence += 1
-        try:
-            with contextlib.closing(RemoteSlot(self._call, self._sequence % 2)) as slot:
-                slot.clear()
-                yield slot
-        except BaseException:
-            self._sequence -= 1
-            raise
 
     def _send_files(self) -> None:
         for name in (*WHOLE_FILES, CONFIG):

@@ -236,9 +236,7 @@ def offer_of(
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
     begun = AttemptStart(step=found.step, sampler=found.sampler) if found else AttemptStart()
     environment = folder.origin().surroundings
-    job = msgspec.structs.replace(
-        job, config=config, run_dir="", resume_from="", slots=[], joins=begun, surroundings=environment
-    )
+    job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=environment)
     addresses = {member: address for member, address in listens.items() if member in meets}
     return JoinOffer(
         job, addresses, len(members), role, folder.path.name, lambda: count(role), connects_peers=not others

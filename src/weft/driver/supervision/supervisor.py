@@ -21,6 +21,7 @@ from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import result_of
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
 from weft.job.result import RunResult
+from weft.job.spec import SNAPSHOT
 from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
@@ -110,6 +111,8 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
     for number in itertools.count():
         if run.resizer is not None:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
+        if found and found.path == SNAPSHOT and found != run.saver.newest():
+            found = roll_back(run, "another host was lost with its part of the snapshot")
         if number and found and run.prepared.facts.unsaved:
             run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
         attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
@@ -153,15 +156,20 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     if resizer is not None and decision.action == "shrink":
         resizer.lose_worker(workers, decision.reason)
 
-    # Roll back to the newest saved state.
     run.saver.failures += 1
+    return roll_back(run, decision.reason)
+
+
+def roll_back(run: SupervisedRun, reason: str) -> NewestCheckpoint | None:
+    """Return the newest snapshot or checkpoint, and report that the run restarts from it."""
+    totals = run.log.totals
     found = run.saver.newest()
     step = found.step if found else 0
     if run.join_server is not None:
         run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
     lost = max(0, totals.step - step)
     totals.rewind(step)
-    log.emit("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=decision.reason)
+    run.log.emit("restarted", attempt=run.limit.restarted, from_step=step, lost_steps=lost, reason=reason)
     return found
 
 

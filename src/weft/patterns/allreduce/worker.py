@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
@@ -12,13 +14,30 @@ from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm
+from weft.resilience.checkpoint.writer import as_slices
+
+MIN_DIVIDED_BYTES = 4 << 20  # rank 0 saves a smaller model alone, which needs less coordination
+
+
+class IdenticalReplica(Replica):
+    """A replica whose parameters and optimizer state are the same on all ranks, so that any of them can save those."""
+
+    def state(self) -> dict[str, Any]:
+        state = super().state()
+        if self.saves_slices:
+            ranks = range(self.link.world)
+            state["model"] = as_slices(state["model"], {p.name for p in self.ctx.facts.params}, "model", ranks)
+            states = state["optimizer"]["state"]
+            for name, own in states.items():
+                states[name] = as_slices(own, own, f"optimizer.{name}", ranks)
+        return state
 
 
 def make_replica(ctx: Context, pattern: AllReduce) -> Replica:
     chain = []
     if pattern.clip_norm is not None:
         chain.append(ClipNorm(pattern.clip_norm))
-    return Replica(ctx, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
+    return IdenticalReplica(ctx, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
 
 
 def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
@@ -40,4 +59,6 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     # Workers that share the optimizer step also share one copy of the parameters.
     has_copy = not isinstance(exchange, SharedStepAllReduce)
     exchange.divergence_check = DivergenceCheck(replica, has_copy=has_copy)
+    is_identical = facts.optimizer.is_elementwise and not facts.side_effects.writes_parameter
+    replica.saves_slices = has_copy and is_identical and link.world > 1 and facts.param_bytes >= MIN_DIVIDED_BYTES
     return exchange

@@ -22,6 +22,7 @@ from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
 from weft.patterns.training.replica import Replica
 from weft.patterns.training.traffic_meter import Meter
+from weft.resilience.checkpoint.writer import SLICES, slices_in
 
 MEMORY_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
 
@@ -33,6 +34,7 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     exchange: Exchange = worker.make_exchange(replica, ctx.pattern)
     if ctx.resume is not None:
         exchange.load(ctx.resume)
+        ctx.resume.parts = {}  # free the checkpoint
     return replica, exchange
 
 
@@ -47,7 +49,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     def checkpoint_parts() -> dict[str, Any]:
         exchange.flush()
         common = replica.state() | {"exchange": exchange.state()}
-        result = {}
+        result: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
         if ctx.rank in exchange.writers:
             result[part_of(ctx.rank)] = exchange.own_state()
         if ctx.rank == 0:
@@ -72,7 +74,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             why_ended=replica.why_ended,
             report=report,
             parts=checkpoint_parts,
-            joint=bool(exchange.writers),
+            joint=replica.saves_slices or bool(exchange.writers),
             meta=replica.meta,
             evaluate=evaluate,
             scored=step_schedule,

@@ -62,6 +62,8 @@ class Replica(WorkerModel):
 
     #: Whether every worker must run each forward and backward pass, even if it has no examples.
     computes_jointly = False
+    #: Whether the ranks divide the writing of the common state, which then contains ``Slice`` objects.
+    saves_slices = False
     #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
     #: Why training must end before the last step. All ranks must set it in the same step.

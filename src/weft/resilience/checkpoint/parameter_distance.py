@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -11,6 +11,10 @@ from torch import Tensor
 
 from weft.errors import ConfigError
 from weft.resilience.checkpoint.same_model import describe_differences
+from weft.resilience.checkpoint.state import materialize
+from weft.resilience.checkpoint.stored_tensor import StoredTensor
+
+BLOCK_ELEMENTS = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -28,7 +32,7 @@ class Difference:
     relative_to_norm: float
 
 
-def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Difference:
+def largest_difference(a: Mapping[str, Tensor | StoredTensor], b: Mapping[str, Tensor | StoredTensor]) -> Difference:
     """Compare two runs' parameters by name, in float64.
 
     Elements that are equal, or both NaN, differ by 0. If only one is NaN or infinite, the difference is infinite.
@@ -39,8 +43,8 @@ def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Diff
             f"The runs have different parameters: {differs}. Compare two runs with the same task and options."
         )
     largest, largest_name, squares = 0.0, "", 0.0
-    for name, tensor in a.items():
-        x, y = _wide(tensor), _wide(b[name])
+    blocks = ((name, x, y) for name in a for x, y in zip(_blocks(a[name]), _blocks(b[name]), strict=True))
+    for name, x, y in blocks:
         squares += float(torch.linalg.vector_norm(x)) ** 2
         gap = (x - y).abs().nan_to_num(nan=math.inf, posinf=math.inf)
         gap[(x == y) | (x.isnan() & y.isnan())] = 0.0
@@ -52,5 +56,7 @@ def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Diff
     return Difference(largest, largest_name, largest / norm if 0.0 < norm < math.inf else math.inf)
 
 
-def _wide(tensor: Tensor) -> Tensor:
-    return tensor.detach().cpu().to(torch.complex128 if tensor.is_complex() else torch.float64)
+def _blocks(tensor: Tensor | StoredTensor) -> Iterator[Tensor]:
+    """Yield the elements in double precision, a block at a time."""
+    for block in materialize(tensor).detach().reshape(-1).split(BLOCK_ELEMENTS):
+        yield block.cpu().to(torch.complex128 if block.is_complex() else torch.float64)

@@ -2,20 +2,24 @@
 
 Unsupported values are rejected, never pickled. A dict with plain string keys becomes a JSON object. Types that JSON
 lacks become an object whose first key starts with "$": {"$tensor": name}, {"$tuple": [...]}, {"$dict": [[key, value],
-...]}, {"$float": "inf"}.
+...]}, {"$float": "inf"}. A tensor whose slices are in other files becomes {"$sliced": key, "shape": ..., "dtype": ...}.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
 from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from weft.errors import CheckpointError
+from weft.resilience.checkpoint.stored_tensor import StoredTensor
 
 #: Tensors, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples. This covers the
 #: state_dict() of models, optimizers and schedulers.
@@ -48,6 +52,29 @@ _MAPPINGS: dict[str, type] = {"$dict": dict, "$OrderedDict": OrderedDict, "$Coun
 _TAG_OF = {kind: tag for tag, kind in _MAPPINGS.items()}
 
 
+@dataclass(frozen=True, eq=False)
+class Slice:
+    """A process's rectangular part of a tensor, which stands for the whole tensor in a state.
+
+    Attributes:
+        key: The tensor's name, which is the same in all processes.
+        shape: The shape of the whole tensor.
+        local: The part, which begins at ``offsets``. Only its dtype matters in a process that is not one of ``ranks``.
+        ranks: The processes that hold the same part with the same values.
+    """
+
+    key: str
+    shape: Sequence[int]
+    local: Tensor
+    offsets: tuple[int, ...]
+    ranks: tuple[int, ...]
+
+
+def materialize(state: State) -> State:
+    """Return ``state`` with each ``StoredTensor`` read into memory. Tied tensors stay tied."""
+    return tree_map_only(StoredTensor, cache(StoredTensor.read), state)
+
+
 def encode(part: str, state: State) -> tuple[Json, dict[str, Tensor]]:
     """Return the JSON tree of ``state`` and its tensors by name, without copying them.
 
@@ -75,32 +102,42 @@ def decode(node: Json, tensors: dict[str, Tensor]) -> State:
 
     This may replace entries of ``tensors`` to restore their strides.
     """
+
+    def load(node: Json) -> Tensor:
+        name = node["$tensor"]
+        if "stride" in node and list(tensors[name].stride()) != node["stride"]:
+            tensors[name] = _strided(tensors[name], node["stride"])
+        return tensors[name]
+
+    return decode_with(node, load)
+
+
+def decode_with(node: Json, load: Callable[[Json], Any]) -> State:
+    """Rebuild a state, with ``load(node)`` in place of each tensor's node."""
     if isinstance(node, list):
-        return [decode(child, tensors) for child in node]
+        return [decode_with(child, load) for child in node]
     if not isinstance(node, dict):
         return node
     tag = next(iter(node), "")
     if not tag.startswith("$"):
-        return {key: decode(child, tensors) for key, child in node.items()}
+        return {key: decode_with(child, load) for key, child in node.items()}
     body = node[tag]
-    if tag == "$tensor":
-        if "stride" in node and list(tensors[body].stride()) != node["stride"]:
-            tensors[body] = _strided(tensors[body], node["stride"])
-        return tensors[body]
+    if tag in ("$tensor", "$sliced"):
+        return load(node)
     if tag == "$tuple":
-        return tuple(decode(child, tensors) for child in body)
+        return tuple(decode_with(child, load) for child in body)
     if tag == "$float":
         return float(body)
     if tag == "$sparse_coo":
-        indices, values = (decode(child, tensors) for child in body)
+        indices, values = materialize(decode_with(body, load))
         return torch.sparse_coo_tensor(
             indices, values, node["shape"], is_coalesced=node["coalesced"], check_invariants=False
         )
     mapping = _MAPPINGS[tag]()
     for key, child in body:
-        mapping[decode(key, tensors)] = decode(child, tensors)
+        mapping[decode_with(key, load)] = decode_with(child, load)
     if "metadata" in node:
-        mapping._metadata = decode(node["metadata"], tensors)
+        mapping._metadata = decode_with(node["metadata"], load)
     return mapping
 
 
@@ -133,6 +170,10 @@ class _Encoder:
             return {self._text(key, path): self.encode(child, (*path, key)) for key, child in value.items()}
         if kind in _TAG_OF:
             return self._mapping(value, path)
+        if kind is Slice:
+            if value.local.dtype not in NAME_OF:
+                raise self._refusal(f"a {value.local.dtype} tensor", path)
+            return {"$sliced": value.key, "shape": list(value.shape), "dtype": NAME_OF[value.local.dtype]}
         if kind in (Tensor, torch.nn.Parameter):
             return self._sparse(value, path) if value.layout is torch.sparse_coo else self._dense(value, path)
         raise self._refusal(f"a {kind.__qualname__}", path)

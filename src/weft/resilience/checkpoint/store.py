@@ -6,13 +6,17 @@ import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
+import torch
 
 from weft.errors import CheckpointError, ConfigError
-from weft.resilience.checkpoint.parts import read_tensors, write_tensors
-from weft.resilience.checkpoint.state import Json, State, decode, encode, encode_meta
+from weft.resilience.checkpoint.parts import describe_file
+from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
+from weft.resilience.checkpoint.stored_tensor import StoredSlice, StoredTensor
+from weft.resilience.checkpoint_files import PartReader, Staging, folder_store, problems_of, verified_manifest
 from weft.resilience.checkpoint_folder import (
     Manifest,
     Part,
@@ -25,6 +29,10 @@ from weft.resilience.checkpoint_folder import (
     read_encoded_manifest,
     wrong_files,
 )
+from weft.storage.stores import Store
+
+#: The keys of a part whose size grows with the model.
+LARGE_STATE = ("model", "optimizer", "optimizers")
 
 
 @dataclass(frozen=True)
@@ -67,7 +75,9 @@ def save(
     _check(list(parts), meta, keep)
     staging = begin(root, step)
     try:
-        written = [write_tensors(staging, name, tree, tensors) for name, (tree, tensors) in encoded.items()]
+        written = [
+            Staging(staging).add(*describe_file(name, tree, tensors)) for name, (tree, tensors) in encoded.items()
+        ]
         saved = commit(staging, written, step=step, world=world, meta=meta, keep=keep, spare=spare)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
@@ -78,7 +88,7 @@ def save(
 def write_part(staging: Path, name: str, state: State) -> Part:
     """Write ``state`` durably to ``staging/NAME.safetensors``. Raise CheckpointError as ``save`` does."""
     check_name(name)
-    return write_tensors(staging, name, *encode(name, state))
+    return Staging(staging).add(*describe_file(name, *encode(name, state)))
 
 
 def commit(
@@ -112,34 +122,40 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
 # ---- read
 
 
-def load(path: Path, only: Collection[str] | None = None) -> Checkpoint:
+def load(path: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()) -> Checkpoint:
     """Load and verify a checkpoint, or ``only`` the named parts.
+
+    Under the keys ``lazy`` of each part, a ``StoredTensor`` stands for each tensor, and is verified when it is read.
 
     Raises:
         DamagedCheckpoint: If verification fails. The message names the file and the tensor.
         CheckpointError: If ``path`` is not a checkpoint, or has another format version.
     """
-    checkpoint, problems = _read(path, only)
+    manifest = read_encoded_manifest(path)
+    problems = wrong_files(path, manifest)
     if problems:
-        more = f" (and {len(problems) - 3} more)" if len(problems) > 3 else ""
-        raise damaged(path, "; ".join(problems[:3]) + more)
-    return checkpoint
+        raise damaged(path, *problems)
+    return load_from(folder_store(path), manifest, path, only, lazy)
 
 
 def verify(path: Path) -> list[str]:
     """Return the problems of the checkpoint at ``path``. The list is empty if the checkpoint is intact."""
     try:
-        return _read(path)[1]
+        return problems_of(path, read_encoded_manifest(path))
     except CheckpointError as error:
         return [error.message]
 
 
-def newest_good(root: Path, only: Collection[str] | None = None) -> tuple[Checkpoint | None, list[str]]:
+def newest_good(
+    root: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()
+) -> tuple[Checkpoint | None, list[str]]:
     """Return the newest valid checkpoint (or None), and the reason why each newer checkpoint was skipped."""
     skipped: list[str] = []
     for path in reversed(list_checkpoints(root)):
         try:
-            return load(path, only), skipped
+            if lazy:
+                verified_manifest(path)
+            return load(path, only, lazy), skipped
         except CheckpointError as error:
             skipped.append(error.message)
     return None, skipped
@@ -151,14 +167,37 @@ def read_manifest(path: Path) -> Manifest:
     return msgspec.structs.replace(manifest, meta=decode(manifest.meta, {}))
 
 
-def _read(path: Path, only: Collection[str] | None = None) -> tuple[Checkpoint, list[str]]:
-    manifest = read_manifest(path)
-    problems = wrong_files(path, manifest)
-    parts: dict[str, State] = {}
-    if not problems:
-        for part in (p for p in manifest.parts if only is None or p.name in only):
-            tensors, wrong = read_tensors(path / part.file, part)
-            problems += wrong
-            if not wrong:
-                parts[part.name] = decode(part.state, tensors)
-    return Checkpoint(path, manifest.step, manifest.world, manifest.meta, parts), problems
+def load_from(
+    store: Store, manifest: Manifest, path: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()
+) -> Checkpoint:
+    """Load a checkpoint or snapshot whose files are in ``store``. See ``load``."""
+    readers = [PartReader(store, part, path) for part in manifest.parts]
+    slices: dict[str, dict[tuple[int, ...], StoredSlice]] = {}
+    for reader in readers:
+        for name, region in reader.part.slices.items():
+            slices.setdefault(region.key, {})[region.offsets] = StoredSlice(reader, name, region.offsets, region.sizes)
+
+    def load_part(reader: PartReader) -> State:
+        tensors: dict[tuple[str, str], StoredTensor] = {}  # so that tied names get the same object
+        read = cache(StoredTensor.read)
+
+        def load_tensor(node: Json, is_lazy: bool = False) -> StoredTensor | torch.Tensor:
+            tag, name = next(iter(node.items()))
+            if (tag, name) not in tensors:
+                entry = node if tag == "$sliced" else reader.table[name]
+                shape = torch.Size(entry["shape"])
+                if tag == "$sliced":
+                    found = list(slices.get(name, {}).values())
+                else:
+                    found = [StoredSlice(reader, name, [0] * len(shape), shape)]
+                tensors[tag, name] = StoredTensor(name, shape, DTYPE_OF[entry["dtype"]], found, node.get("stride"))
+            return tensors[tag, name] if is_lazy else read(tensors[tag, name])
+
+        tree = reader.part.state
+        if not (isinstance(tree, dict) and tree.keys() & lazy):
+            return decode_with(tree, load_tensor)
+        return {key: decode_with(node, partial(load_tensor, is_lazy=key in lazy)) for key, node in tree.items()}
+
+    wanted = [each for each in readers if not each.part.slices and (only is None or each.part.name in only)]
+    parts = {reader.part.name: load_part(reader) for reader in wanted}
+    return Checkpoint(path, manifest.step, manifest.world, decode(manifest.meta, {}), parts)

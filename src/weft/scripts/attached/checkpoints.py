@@ -29,7 +29,9 @@ from weft.patterns.training.optimizers.optimizer_state import (
 from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.patterns.training.saved_tensors import place_like
 from weft.resilience import checkpoint
-from weft.runtime.checkpointing import save_jointly, saving_pattern
+from weft.resilience.checkpoint.writer import PartWriter
+from weft.runtime.checkpointing import save_jointly
+from weft.runtime.resuming import saving_pattern
 from weft.scripts.attached.loader import PreparedLoader
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.random_numbers import get_state, gpu_generators, set_state
@@ -103,7 +105,8 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
             "events": events.VERSION,
         }
         known = {"step": step, "world": link.world, "meta": meta, "keep": config.keep}
-        saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known)
+        writer = PartWriter(frozen=[name for name, p in training.model.named_parameters() if not p.requires_grad])
+        saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known, writer)
     finally:
         training.after_checkpoint()
     if saved is not None:
@@ -136,7 +139,7 @@ def newest(training: Training, root: Path) -> Path | None:
 
     Raises CheckpointError if checkpoints exist but all of them are damaged.
     """
-    found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
+    found, skipped = checkpoint.newest_good(root, (), checkpoint.LARGE_STATE) if training.link.rank == 0 else (None, [])
     path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:
         raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")

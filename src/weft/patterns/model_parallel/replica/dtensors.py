@@ -56,17 +56,28 @@ def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
     """Shard the full ``tensor`` in the same way as ``like``, without communication."""
     if not isinstance(like, DTensor):
         return tensor
-    part = tensor
-    at = like.device_mesh.get_coordinate()
-    assert at is not None
-    # Inner axes split the tensor first, and outer axes shard the result.
-    for axis in reversed(range(like.device_mesh.ndim)):
-        placement = like.placements[axis]
-        if not placement.is_replicate():  # is_shard() is false for torch's strided shard
-            dim, size = cast(Shard, placement).dim, like.device_mesh.size(axis)
-            chunks = part.chunk(size, dim)
-            part = chunks[at[axis]] if at[axis] < len(chunks) else part.narrow(dim, 0, 0)
-    return placed_like(part.contiguous(), like)
+    for dim, (offset, size) in enumerate(zip(*region_of(like), strict=True)):
+        tensor = tensor.narrow(dim, offset, size)
+    return placed_like(tensor.contiguous(), like)
+
+
+def region_of(tensor: Tensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the offsets and the sizes of the local shard within the full tensor."""
+    offsets = [0] * tensor.dim()
+    sizes = list(tensor.shape)
+    if isinstance(tensor, DTensor):
+        mesh = tensor.device_mesh
+        coordinate = mesh.get_coordinate()
+        assert coordinate is not None
+        # Inner axes split the tensor first, as torch.chunk does, and outer axes shard the result.
+        for axis, placement in reversed(list(enumerate(tensor.placements))):
+            if not placement.is_replicate():  # is_shard() is false for torch's strided shard
+                dim = cast(Shard, placement).dim
+                chunk = math.ceil(sizes[dim] / mesh.size(axis))
+                start = min(sizes[dim], chunk * coordinate[axis])
+                offsets[dim] += start
+                sizes[dim] = min(chunk, sizes[dim] - start)
+    return tuple(offsets), tuple(sizes)
 
 
 class ReadFullValues(TorchFunctionMode):

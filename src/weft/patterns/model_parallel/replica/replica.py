@@ -26,11 +26,11 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, Chose
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
-from weft.patterns.model_parallel.replica.full_state import FullState
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
+from weft.patterns.model_parallel.replica.sliced_state import SlicedState
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.evaluation import validate_sums
@@ -46,6 +46,7 @@ class SplitReplica(Replica):
     """One worker's part of a split model, with its optimizer. Sharded parameters and their gradients are DTensors."""
 
     computes_jointly = True
+    saves_slices = True
 
     def __init__(
         self,
@@ -56,7 +57,7 @@ class SplitReplica(Replica):
         self.split = pattern.split(ctx.facts, ctx.world)
         self.layout = self.split.layout
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen)
-        self.full_state = FullState(self.mesh_position, ctx.facts.params)
+        self.sliced_state = SlicedState(self.mesh_position, ctx.facts.params)
         self.gather_log = GatherLog()
         self.pipeline: PipelineExecutor | None = None
         self.cleanup = ExitStack()
@@ -77,12 +78,12 @@ class SplitReplica(Replica):
 
         self.optimizer_shards = OptimizerShards(self.optimizer, self.params, self.link.world)
         self.stepped = self.optimizer_shards.params
-        self.optimizer_state = lambda: self.full_state.of_optimizer(self.optimizer_shards, self.params)
+        self.optimizer_state = lambda: self.sliced_state.of_optimizer(self.optimizer_shards, self.params)
         self.num_groups = len(self.optimizer.param_groups)
 
     @property
     def names(self) -> Sequence[str]:
-        return self.full_state.trained
+        return self.sliced_state.trained
 
     # Model and optimizer
 
@@ -354,13 +355,13 @@ class SplitReplica(Replica):
             return {}
         return validate_sums(task, batch, parts, lambda: loss)
 
-    # Unsharded state
+    # Checkpoints
 
     def _model_state(self) -> dict[str, Any]:
-        return self.full_state.of_model(self.model, self.first_names)
+        return self.sliced_state.of_model(self.model, self.first_names)
 
     def _load_model(self, state: Mapping[str, Any]) -> None:
-        self.full_state.load_model(self.model, state)
+        self.sliced_state.load_model(self.model, state)
 
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
-        self.full_state.load_optimizer(self.optimizer, self.params, state)
+        self.sliced_state.load_optimizer(self.optimizer, self.params, state)

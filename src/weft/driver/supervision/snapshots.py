@@ -1,0 +1,344 @@
+"""The launcher's catalog of snapshots: their manifests, and which hosts hold which files.
+
+The tensors stay with each host's keeper. A file that exists on only one host is mirrored to the next in the background
+(Gemini, Wang et al. 2023), unless that host is the launcher's, without which the run ends anyway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import logging
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from weft.clusters.agents.routes import DISK, Route
+from weft.clusters.agents.session import AgentSession
+from weft.config import Config
+from weft.errors import CheckpointError, WeftError
+from weft.job.spec import SNAPSHOT
+from weft.resilience.checkpoint_copies import publish_copy
+from weft.resilience.checkpoint_files import Staging
+from weft.resilience.checkpoint_folder import Manifest, Part, Saved, is_frozen, path_of, read_encoded_manifest
+from weft.resilience.disk import writing
+from weft.storage.run_folder import RunFolder
+from weft.storage.stores import FileStore, RemoteStore
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.25
+NETWORK_SHARE = 0.05  # of the time during which a background copy competes with training for the network
+THREADS = 32
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@dataclass(eq=False)
+class Snapshot:
+    sequence: int
+    manifest: Manifest = field(init=False)  # set by the commit
+    spare: list[int] = field(default_factory=list)  # the steps of the checkpoints that pruning must keep
+    is_required: bool = False  # it is the run's last checkpoint, which must reach the disk
+    is_on_disk: bool = False
+    holders: dict[str, list[int]] = field(default_factory=dict)  # the hosts with each file, writers first
+    written: list[tuple[int, str]] = field(default_factory=list)  # the hosts and files that workers wrote
+    readers: set[Hashable] = field(default_factory=set)  # it is not overwritten while it has any
+
+    def name_of(self, file: str) -> str:
+        """Return the keepers' name for ``file``. Snapshots share their frozen files."""
+        return file if is_frozen(file) else f"{self.sequence}/{file}"
+
+
+class Snapshots:
+    """Answers the workers' calls, and writes snapshots to disk. Any thread may call it.
+
+    Attributes:
+        is_restarting: Whether workers are about to load their state, so that no background copy should start.
+    """
+
+    def __init__(self, session: AgentSession, folder: RunFolder, config: Config, in_memory: bool) -> None:
+        self.session = session
+        self.folder = folder
+        self.config = config
+        self.is_restarting = False
+        self._spill_folder = "" if in_memory else str(folder.path.absolute())
+        self._complete: list[Snapshot] = []  # oldest first
+        self._pending: Snapshot | None = None
+        self._sequences = itertools.count(1)
+        self._readable: set[str] = set()  # the files on this disk that other hosts may request
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
+        if in_memory and not session.is_local:
+            threading.Thread(target=self._mirror_forever, name="snapshot-mirror", daemon=True).start()
+
+    def start_keepers(self) -> None:
+        """Start the keepers early, so that the first snapshot does not wait for them."""
+        self._on_each_host(lambda host: self.call(host, "start"))
+
+    def close(self) -> None:
+        self._closed.set()
+        self._on_each_host(lambda host: self.session.call_keeper(host, "stop", {}))
+
+    def call(self, host: int, method: str, **args: Any) -> Any:
+        if self._closed.is_set():
+            raise ConnectionError(0, "the run has ended")
+        return self.session.call_keeper(host, method, args)
+
+    def _on_each_host(self, work: Callable[[int], R]) -> dict[int, R]:
+        """Return the result of ``work`` for each host that answers."""
+        results = {}
+
+        def run(host: int) -> None:
+            with contextlib.suppress(OSError, WeftError):
+                results[host] = work(host)
+
+        in_parallel(run, self.session.connected_hosts)
+        return results
+
+    # Calls from the workers
+
+    def handle(self, client: Hashable, op: str, args: dict[str, Any]) -> Any:
+        if op == "locate":
+            return self._locate_for(client, **args)
+        if op == "close":
+            for snapshot in self._complete:
+                snapshot.readers.discard(client)
+            return None
+        methods: dict[str, Callable[..., Any]] = {
+            "begin": self._begin,
+            "has": self._has,
+            "create": self._create,
+            "commit": self._commit,
+            "read": self._read,
+        }
+        return methods[op](**args)
+
+    def _begin(self, may_skip: bool) -> int:
+        """Make room for a snapshot and return its number, or 0 if the older ones are all in use."""
+        with self._lock:
+            safe = [each for each in self._complete if not self._at_risk(each)]
+            needed = self._complete[-1:] + [each for each in safe[-1:] if not each.is_on_disk]
+            kept = [each for each in self._complete if each in needed or each.readers]
+            if may_skip and len(kept) >= (3 if self.session.spans_hosts else 2):
+                return 0
+            dropped = [each for each in self._complete if each not in kept]
+            self._complete = kept
+            new = self._pending = Snapshot(next(self._sequences))
+            names = [each.name_of(file) for each in kept for file in each.holders]
+
+        # Reuse the files of a dropped snapshot, because writing to new memory is several times slower.
+        renames: dict[int, dict[str, str]] = {}
+        for old in dropped[-1:]:
+            for host, file in old.written:
+                if not is_frozen(file):
+                    renames.setdefault(host, {})[old.name_of(file)] = new.name_of(file)
+        self._update(lambda host: self.call(host, "retain", names=names, renames=renames.get(host, {})))
+        return new.sequence
+
+    def _current(self, sequence: int) -> Snapshot:
+        if self._pending is None or self._pending.sequence != sequence:
+            raise OSError(errno.EBADF, "this attempt has ended")
+        return self._pending
+
+    def _has(self, sequence: int, member: int, file: str) -> bool:
+        with self._lock:
+            for each in self._complete:
+                if self.session.host_of(member) in each.holders.get(file, ()):
+                    holders = self._current(sequence).holders.setdefault(file, [])
+                    holders += [host for host in each.holders[file] if host not in holders]
+                    return True
+        return False
+
+    def _create(self, sequence: int, member: int, file: str) -> str:
+        host = self.session.host_of(member)
+        with self._lock:
+            snapshot = self._current(sequence)
+            snapshot.holders.setdefault(file, []).append(host)
+            snapshot.written.append((host, file))
+        return str(self.call(host, "create", name=snapshot.name_of(file), folder=self._spill_folder))
+
+    def _commit(self, sequence: int, manifest: bytes, spare: list[int], is_required: bool, to_disk: bool) -> Any:
+        with contextlib.ExitStack() as stack:
+            with self._lock:
+                snapshot = self._current(sequence)
+                snapshot.manifest = msgspec.json.decode(manifest, type=Manifest)
+                snapshot.spare = spare
+                snapshot.is_required = is_required
+                snapshot.is_on_disk = to_disk  # already, so that it is not mirrored in the meantime
+                self._complete = [*self._complete, snapshot]
+                self._pending = None
+                stack.enter_context(self.reading())
+            if not to_disk:
+                return None
+            try:
+                saved = self.write(snapshot, self.folder.checkpoints)
+            except CheckpointError:
+                snapshot.is_on_disk = False
+                raise
+            return [str(saved.path), saved.bytes, saved.seconds]
+
+    def _locate_for(self, client: Hashable, member: int, path: str) -> dict[str, Any]:
+        if path != SNAPSHOT:
+            return self.locate(Path(path), self.session.host_of(member))
+        with self._lock:
+            snapshot = self.newest
+            if snapshot is None:
+                raise CheckpointError("The snapshot to restart from is no longer available.")
+            snapshot.readers.add(client)
+        return self.locate(snapshot, self.session.host_of(member))
+
+    def _read(self, host: int, name: str, offset: int, count: int) -> Any:
+        if host != DISK:
+            logger.debug("Relaying %s from host %d at offset %d", name, host, offset)
+            return self.call(host, "read", name=name, offset=offset, count=count)
+        if name not in self._readable:
+            raise OSError(errno.EACCES, f"{name!r} is not a file of a checkpoint")
+        return FileStore(str).get(name, offset, count)
+
+    # Reading
+
+    @property
+    def newest(self) -> Snapshot | None:
+        return next(reversed(self._complete), None)
+
+    def refresh(self) -> None:
+        """Forget the snapshots that were lost with a host, and an unfinished one. No worker may be running."""
+        self._pending = None
+        if self._complete:
+            self._update(lambda host: self.call(host, "paths"))
+
+    def _update(self, list_files: Callable[[int], Iterable[str]]) -> None:
+        """Compare the catalog with what the keepers hold."""
+        with self._lock:
+            known = [
+                (each, file, host) for each in self._complete for file in each.holders for host in each.holders[file]
+            ]
+        held = self._on_each_host(lambda host: set(list_files(host)))
+        with self._lock:
+            for each, file, host in known:
+                if each.name_of(file) not in held.get(host, ()):
+                    each.holders[file] = [other for other in each.holders[file] if other != host]
+            self._complete = [each for each in self._complete if all(each.holders.values())]
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[Snapshot | None]:
+        """Yield the newest snapshot, if there is one, and keep it from being overwritten."""
+        reader = object()
+        with self._lock:
+            snapshot = self.newest
+            readers = snapshot.readers if snapshot else set()
+            readers.add(reader)
+        try:
+            yield snapshot
+        finally:
+            readers.discard(reader)
+
+    def locate(self, source: Snapshot | Path, host: int) -> dict[str, Any]:
+        """Return the manifest of a snapshot or checkpoint, and the routes from ``host`` to its files."""
+        if isinstance(source, Path):
+            manifest = read_encoded_manifest(source)
+            routes = {part.file: Route(DISK, str(path_of(source, part.file))) for part in manifest.parts}
+            self._readable.update(route.name for route in routes.values())
+        else:
+            manifest = source.manifest
+            routes = self._routes(source, source.holders, host)
+        return {"manifest": msgspec.json.encode(manifest), "routes": routes}
+
+    def _routes(self, snapshot: Snapshot, files: Iterable[str], reader: int) -> dict[str, Route]:
+        paths = self.call(reader, "paths")
+        addresses: dict[int, Any] = {}
+        routes = {}
+        for file in files:
+            name = snapshot.name_of(file)
+            host = self._holder(snapshot, file, reader)
+            if host == reader:
+                routes[file] = Route(host, name, path=paths.get(name, ""))
+                continue
+            if host not in addresses and not self.config.port:  # with --port, the run opens no other ports
+                with contextlib.suppress(OSError):
+                    addresses[host] = self.call(host, "address")
+            routes[file] = Route(host, name, address=addresses.get(host))
+        return routes
+
+    def _holder(self, snapshot: Snapshot, file: str, preferred: int | None) -> int:
+        hosts = [host for host in snapshot.holders[file] if host in self.session.connected_hosts]
+        if not hosts:
+            raise ConnectionError(0, f"the host with {file} is lost")
+        return min(hosts, key=lambda host: host != preferred)
+
+    # Copying
+
+    def write(self, snapshot: Snapshot, root: Path) -> Saved:
+        """Publish a snapshot as a checkpoint in ``root``. The caller must be ``reading`` it."""
+
+        def copy(staging: Staging, part: Part) -> Part:
+            name = snapshot.name_of(part.file)
+            with writing(root):
+                host = self._holder(snapshot, part.file, self.session.own_host)
+                folder = str(staging.path.absolute())
+                entry = self.call(host, "write", name=name, part=msgspec.json.encode(part), staging=folder)
+            if entry is not None:
+                return msgspec.json.decode(entry, type=Part)
+            source = RemoteStore(
+                lambda _, offset, count: self.call(host, "read", name=name, offset=offset, count=count)
+            )
+            return staging.copy(part, source, Path(SNAPSHOT))
+
+        def copy_files(staging: Staging) -> list[Part]:
+            return in_parallel(lambda part: copy(staging, part), snapshot.manifest.parts)
+
+        saved = publish_copy(snapshot.manifest, copy_files, root, self.config.keep, snapshot.spare)
+        snapshot.is_on_disk = True
+        return saved
+
+    def _at_risk(self, snapshot: Snapshot) -> list[Part]:
+        """Return the files that would be lost with a single host."""
+        if snapshot.is_on_disk:
+            return []
+        own = self.session.own_host
+        single = {file for file, hosts in snapshot.holders.items() if len(hosts) < 2 and own not in hosts}
+        return [part for part in snapshot.manifest.parts if part.file in single]
+
+    def _mirror_forever(self) -> None:
+        pause_s = POLL_S
+        while not self._closed.wait(pause_s):
+            begun = time.monotonic()
+            try:
+                with self.reading() as snapshot:
+                    if snapshot is not None and not self.is_restarting:
+                        self._mirror(snapshot)
+                pause_s = max(POLL_S, (time.monotonic() - begun) / NETWORK_SHARE)
+            except (OSError, WeftError) as error:  # the run reports a lost host
+                logger.debug("Cannot mirror the snapshot: %s", error)
+
+    def _mirror(self, snapshot: Snapshot) -> None:
+        hosts = self.session.connected_hosts
+
+        def copy(part: Part) -> None:
+            source = self._holder(snapshot, part.file, None)
+            target = next((host for host in hosts if host > source), hosts[0])
+            self.call(
+                target, "mirror", part=msgspec.json.encode(part), routes=self._routes(snapshot, [part.file], target)
+            )
+            with self._lock:
+                for each in self._complete if is_frozen(part.file) else [snapshot]:
+                    if target not in each.holders.get(part.file, [target]):
+                        each.holders[part.file].append(target)
+
+        if len(hosts) > 1 and in_parallel(copy, self._at_risk(snapshot)):
+            logger.debug("Mirrored the snapshot of step %d", snapshot.manifest.step)
+
+
+def in_parallel(work: Callable[[T], R], items: list[T]) -> list[R]:
+    if len(items) < 2:
+        return [work(item) for item in items]
+    with ThreadPoolExecutor(THREADS) as pool:
+        return list(pool.map(work, items))

@@ -1,0 +1,156 @@
+"""Saves and loads a worker's shards as slices of the state that a single process would have.
+
+A run can therefore resume with a different pattern or number of workers, and no tensor is ever gathered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from weft.comm.link import all_gather_object
+from weft.patterns.facts import ParamFact
+from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.replica.dtensors import (
+    ReadFullValues,
+    distributed_like,
+    full_tensor,
+    local,
+    placed_like,
+    region_of,
+)
+from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
+from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    scalar,
+    shapes,
+)
+from weft.resilience.checkpoint import Slice, StoredTensor, materialize
+
+
+class SlicedState:
+    """Converts between a worker's shards and a checkpoint. Only ``of_optimizer`` is a collective."""
+
+    def __init__(self, position: MeshPosition, facts: Sequence[ParamFact]) -> None:
+        self.position = position
+        self.facts = {p.name: p for p in facts}
+        self.trained = [p.name for p in facts if p.trainable]
+        self._ranks: dict[object, tuple[int, ...]] = {}
+
+    def of_model(self, model: nn.Module, first_names: Mapping[str, str]) -> dict[str, Any]:
+        state = dict(model.state_dict())  # rank 0 saves its extra state
+        for name, tensor in tensors_of(model).items():
+            stages = self.position.holders(first_names[name])
+            ranks = self._replicas(tensor, stages)
+            if first_names[name] not in self.facts:  # the replicas of a buffer may differ
+                ranks = ranks[:1]
+            state[name] = _slice_of(f"model.{name}", tensor, ranks)
+        return state
+
+    def of_optimizer(self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
+        """Return the optimizer state of all stages. ``params`` holds this worker's model parameters by name."""
+        own = optimizer_state_by_name(stepped.optimizer, stepped.params)
+        with ReadFullValues():
+            kinds = {n: shapes(state) for n, state in own["state"].items()}
+        # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
+        members = [group["params"] for group in own["param_groups"]]
+        gathered = all_gather_object(self.position.link_on(PIPELINE), [kinds, members])
+
+        states: dict[str, dict[str, Any]] = {}
+        for name in self.trained:
+            stages = [stage for stage in self.position.holders(name) if name in gathered[stage][0]]
+            if not stages:
+                continue
+            states[name] = {}
+            for key, kind in gathered[stages[0]][0][name].items():
+                if not isinstance(kind, dict):
+                    states[name][key] = scalar(kind)
+                    continue
+                if self.position.pipeline_rank not in stages:  # a plain tensor has only the shape of the shard
+                    shape = self.facts[name].shape if stepped.are_plain else kind["shape"]
+                    tensor = torch.empty(shape, dtype=getattr(torch, kind["dtype"]), device="meta")
+                elif stepped.are_plain:
+                    tensor = placed_like(own["state"][name][key], params[name])
+                else:
+                    tensor = _sharded_like(own["state"][name][key], params[name])
+                states[name][key] = _slice_of(f"optimizer.{name}.{key}", tensor, self._replicas(tensor, stages))
+
+        saved = [{name for _, groups in gathered for name in groups[k]} for k in range(len(members))]
+        groups = [
+            dict(group) | {"params": [name for name in self.trained if name in names]}
+            for group, names in zip(own["param_groups"], saved, strict=True)
+        ]
+        return {"state": states, "param_groups": groups}
+
+    def _replicas(self, tensor: Tensor, stages: Sequence[int]) -> tuple[int, ...]:
+        """Return the ranks at the pipeline ranks ``stages`` that hold the same shard of ``tensor`` as this one."""
+        axes = []
+        if isinstance(tensor, DTensor):
+            placements = zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=True)
+            axes = [axis for axis, placement in placements if not placement.is_replicate()]
+        key = (*stages, *axes)
+        if key not in self._ranks:
+            layout = self.position.layout
+            self._ranks[key] = tuple(
+                rank
+                for rank, place in enumerate(map(layout.place, range(layout.world)))
+                if place[PIPELINE] in stages and all(place[axis] == self.position.place[axis] for axis in axes)
+            )
+        return self._ranks[key]
+
+    @torch.no_grad()
+    def load_model(self, model: nn.Module, state: Mapping[str, Any]) -> None:
+        tensors = tensors_of(model)
+        for name, tensor in tensors.items():
+            if tensor.is_meta:
+                continue
+            if isinstance(state[name], StoredTensor):
+                state[name].read_into(local(tensor), region_of(tensor)[0])
+            else:
+                local(tensor).copy_(local(distributed_like(state[name], tensor)))
+        extra = materialize({name: value for name, value in state.items() if name not in tensors})
+        load_extra_state(model, place_extra_state(model, extra, self.position.device))
+
+    def load_optimizer(
+        self, optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
+    ) -> None:
+        def read(key: str, value: Any, param: Tensor) -> Any:
+            if not (isinstance(value, StoredTensor) and param.dim() and value.shape == param.shape):
+                return local_state(optimizer, key, materialize(value), param)
+            offsets, sizes = region_of(param)
+            shard = torch.empty(sizes, dtype=value.dtype, device=param.device)
+            return placed_like(value.read_into(shard, offsets), param)
+
+        states = {
+            name: {key: read(key, value, params[name]) for key, value in each.items()}
+            for name, each in state["state"].items()
+            if name in params
+        }
+        groups = [
+            dict(group) | {"params": [n for n in group["params"] if n in params or n not in self.trained]}
+            for group in materialize(state["param_groups"])
+        ]
+        load_optimizer_state_by_name(optimizer, params, {"state": states, "param_groups": groups})
+
+
+def _slice_of(key: str, tensor: Tensor, ranks: tuple[int, ...]) -> Slice | Tensor:
+    if tensor.layout is not torch.strided:  # a sparse tensor is never split
+        return tensor
+    return Slice(key, tensor.shape, local(tensor.detach()), region_of(tensor)[0], ranks)
+
+
+def _sharded_like(state: Tensor, param: Tensor) -> Tensor:
+    """Shard ``state`` like its parameter, or replicate it if it has another shape. This is a collective."""
+    if state.shape != param.shape:
+        whole: Tensor = full_tensor(state)
+        return whole
+    if isinstance(state, DTensor) and state.placements != getattr(param, "placements", None):
+        return distributed_like(full_tensor(state), param).clone()
+    return state

@@ -1,0 +1,97 @@
+"""Tensors that stay in their files until a process reads the region that it needs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from weft.comm.collectives import byte_view
+from weft.errors import DamagedCheckpoint
+from weft.resilience.checkpoint_files import PartReader
+
+BLOCK_BYTES = 16 << 20  # the most to read at once, unless a single row is larger
+
+
+def bytes_of(tensor: Tensor) -> memoryview:
+    """Return the tensor's data as bytes, without a copy if possible.
+
+    A copy is made if the tensor is on a GPU, is not contiguous, or is a lazily conjugated or negated view.
+    """
+    plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+    # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.
+    return np.from_dlpack(byte_view(plain)).data
+
+
+class StoredSlice(NamedTuple):
+    """A rectangular part of a tensor, which is stored as ``name`` in the file of ``reader``."""
+
+    reader: PartReader
+    name: str
+    offsets: Sequence[int]
+    sizes: Sequence[int]
+
+
+@dataclass(eq=False)
+class StoredTensor:
+    """A tensor in a checkpoint. One that was saved whole has a single slice."""
+
+    name: str
+    shape: torch.Size
+    dtype: torch.dtype
+    slices: list[StoredSlice] = field(repr=False)
+    stride: list[int] | None = None  # if it was saved in another memory format, such as channels_last
+
+    @property
+    def nbytes(self) -> int:
+        return self.shape.numel() * self.dtype.itemsize
+
+    def read(self) -> Tensor:
+        """Return the whole tensor, on the CPU."""
+        if self.stride is not None:
+            return self.read_into(torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="cpu"))
+        return self.read_into(torch.empty(self.shape, dtype=self.dtype, device="cpu"))
+
+    def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
+        """Fill ``out``, of any dtype and device, with the region that begins at ``offsets``, and return it."""
+        target = out.detach() if out.dim() else out.detach().view(1)
+        offsets = offsets or [0] * target.dim()
+        filled = sum(self._read_overlap(each, target, offsets) for each in self.slices)
+        if filled != out.numel():
+            raise DamagedCheckpoint(
+                f"The checkpoint holds {filled} of the {out.numel()} elements that are needed of {self.name}. "
+                "Resume from an older checkpoint."
+            )
+        return out
+
+    def _read_overlap(self, stored: StoredSlice, out: Tensor, offsets: Sequence[int]) -> int:
+        """Copy the intersection of ``stored`` and ``out``, and return its number of elements."""
+        sizes = stored.sizes or [1]
+        in_stored = []
+        in_out = []
+        for start, size, out_start, out_size in zip(stored.offsets or [0], sizes, offsets, out.shape, strict=True):
+            low = max(start, out_start)
+            high = min(start + size, out_start + out_size)
+            if low >= high:
+                return 0
+            in_stored.append(slice(low - start, high - start))
+            in_out.append(slice(low - out_start, high - out_start))
+        target = out[tuple(in_out)]
+
+        # Whole rows are contiguous in the file, so read those, and keep the columns that are needed.
+        row_bytes = math.prod(sizes[1:]) * self.dtype.itemsize
+        position = in_stored[0].start * row_bytes
+        for block in target.split(max(1, BLOCK_BYTES // row_bytes)):
+            shape = (len(block), *sizes[1:])
+            is_direct = block.shape == shape and block.dtype == self.dtype and block.is_cpu and block.is_contiguous()
+            rows = block if is_direct else torch.empty(shape, dtype=self.dtype, device="cpu")
+            stored.reader.read_into(stored.name, position, bytes_of(rows))
+            if not is_direct:
+                block.copy_(rows[:, *in_stored[1:]])
+            position += rows.nbytes
+        return target.numel()

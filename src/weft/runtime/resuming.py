@@ -1,0 +1,87 @@
+"""Loading of a checkpoint or snapshot in a worker or server process."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.clusters.agents.routes import Route, RoutedStore
+from weft.clusters.gateway import shared_client
+from weft.config import COMMON_PART, part_of
+from weft.errors import CheckpointError, PeerLost
+from weft.job.spec import SNAPSHOT, AttemptStart, Job
+from weft.patterns import registry
+from weft.patterns.aspects import INNER
+from weft.patterns.base import Pattern, dropped_state
+from weft.patterns.checkpoint_conversion import drop_extra_state
+from weft.patterns.context import Resume
+from weft.resilience import checkpoint
+from weft.resilience.checkpoint_files import folder_store
+from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
+from weft.storage.stores import Store
+
+
+def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
+    """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
+    if "pattern_options" not in meta:
+        raise CheckpointError(
+            f"Checkpoint {path} is from an older version of Weft and does not record its pattern's options. Resume "
+            "with the version of Weft that saved it."
+        )
+    return registry.build(meta["pattern"], meta["pattern_options"])
+
+
+@contextlib.contextmanager
+def open_saved_state(job: Job, member: int) -> Iterator[Callable[..., checkpoint.Checkpoint]]:
+    """Yield a function like ``checkpoint.load`` for the snapshot or checkpoint that the job resumes from."""
+    path = Path(job.resume_from)
+    if not job.is_spread and job.resume_from != SNAPSHOT:
+        yield partial(checkpoint.load, path)
+        return
+    launcher = shared_client(job.gateway)
+    try:
+        found = launcher("locate", member=member, path=job.resume_from)
+    except OSError as error:
+        raise PeerLost(f"Cannot find the state to restart from: {error.strerror}.") from error
+    manifest = msgspec.json.decode(found["manifest"], type=checkpoint.Manifest)
+    store: Store = RoutedStore(msgspec.convert(found["routes"], dict[str, Route]), launcher, job.key)
+    with contextlib.suppress(CheckpointError):
+        if read_encoded_manifest(path) == manifest and not wrong_files(path, manifest):  # this host has the folder
+            store = folder_store(path)
+    yield partial(checkpoint.load_from, store, manifest, path)
+    # A split model reads its shards later. That is safe, because the next snapshot needs all of its workers.
+    launcher("close")
+
+
+def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
+    """Load this rank's state from the job's snapshot or checkpoint, which may be of any pattern and world size."""
+    workers = job.config.workers
+    with open_saved_state(job, rank) as load:
+        manifest = load(only=())
+        saved = saving_pattern(manifest.path, manifest.meta)
+        lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, workers)]
+
+        # Read the other workers' own state only if it has to be merged or divided.
+        own = pattern.recovery.writer_for(rank)
+        alike = manifest.world == workers and not lost and saved.recovery.writer_for(rank) == own
+        only = (COMMON_PART, part_of(own)) if alike or saved.capabilities.splits_model else None
+        is_lazy = pattern.capabilities.splits_model and INNER not in lost
+        found = load(only=only, lazy=checkpoint.LARGE_STATE if is_lazy else ())
+    parts = drop_extra_state(found.parts, lost) if lost else found.parts
+    return Resume(found.step, found.world, parts, found.meta)
+
+
+def joiner_resume(begun: AttemptStart) -> Resume | None:
+    """Return the data position at which a worker starts when it joins a run that was resumed from a checkpoint.
+
+    The result holds no other state, because such a worker may have no access to the checkpoint and needs nothing else
+    from it. Return None if there is no saved data position.
+    """
+    if begun.sampler is None:
+        return None
+    return Resume(begun.step, 0, {COMMON_PART: {}}, {"sampler": begun.sampler})
