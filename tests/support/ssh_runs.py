@@ -21,11 +21,12 @@ LIMIT_S = 150.0
 class Run:
     """The command ``weft run`` on ``host``. With ``brake``, it trains slowly until ``finish`` is called."""
 
-    def __init__(self, host, options, brake=False, **popen):
+    def __init__(self, host, options, brake=False, task="", **popen):
         self.host, self.folder, self.brake = host, host.path("run"), host.base / "brake"
         if brake:
             self.brake.touch()
-        options = f"task.py -t brake={self.brake} --dtype float64 --run-dir run {options}"
+        task = task or f"task.py -t brake={self.brake} --dtype float64"
+        options = f"{task} --run-dir run {options}"
         self.process = host.weft("run", *options.split(), **popen)
 
     def events(self, kind):

@@ -23,12 +23,14 @@ class Saving:
         is_adaptive: Whether the run also saves at times that depend on the measured cost.
         in_memory: Whether there is room for snapshots. Without it, adaptive saves go directly to disk.
         nbytes: The estimated size of a checkpoint.
+        host_bytes: The most memory that snapshots take on one host.
     """
 
     every: int = 0
     is_adaptive: bool = False
     in_memory: bool = False
     nbytes: int = 0
+    host_bytes: int = 0
 
     def describe(self, total_steps: int, keep: int) -> str:
         """Return the intervals and the most work that can be lost, for the plan."""
@@ -41,10 +43,23 @@ class Saving:
             return f"about every {often}, which a failure can lose (snapshots do not fit in memory); also {text}"
         rarely = format_seconds(round(background_interval_s(estimated_cost_s(self.nbytes, False))))
         return (
-            f"in memory ({format_bytes(2 * self.nbytes)}) about every {often}, which a worker's failure can lose; on "
+            f"in memory ({format_bytes(self.host_bytes)}) about every {often}, which a worker's failure can lose; on "
             f"disk about every {rarely}, which the machine's failure can lose (both adapt to the measured "
             f"cost); also {text}"
         )
+
+
+def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) -> int:
+    """Return the memory for the snapshots on one host, if a whole checkpoint has ``nbytes``."""
+    frozen = sum(p.nbytes for p in facts.params if not p.trainable)  # all snapshots share one copy
+    if len(facts.hosts) < 2:
+        return frozen + 2 * (nbytes - frozen)
+    share = 1.0
+    if pattern.capabilities.splits_model:
+        held = pattern.costs.worker_memory(facts, config.workers, config.link)["parameters"]
+        share = min(1.0, max(map(len, facts.hosts)) * held / facts.param_bytes)
+    mirrored = min(share, 1 - share)  # a host has up to three snapshots, and another host's part of two
+    return int(frozen * (share + mirrored) + (nbytes - frozen) * (3 * share + 2 * mirrored))
 
 
 def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: int, used_bytes: int) -> Saving:
@@ -53,15 +68,16 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     writers = len({recovery.writer_for(rank) for rank in range(config.workers)})
     nbytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
     nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
+    host_bytes = snapshot_bytes(config, facts, pattern, nbytes)
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
-    in_memory = has_launcher and (not facts.memory_left or used_bytes + 2 * nbytes <= facts.memory_left)
+    in_memory = has_launcher and (not facts.memory_left or used_bytes + host_bytes <= facts.memory_left)
     if config.save_every is not None:
-        return Saving(config.save_every, False, in_memory, nbytes)
+        return Saving(config.save_every, False, in_memory, nbytes, host_bytes)
     period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)
     every = max(MIN_SAVE_EVERY, total_steps // 10)
     every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
     # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
     if not (has_launcher and recovery.takes_snapshots and longest >= total_steps) or config.faults:
-        return Saving(every, False, in_memory, nbytes)
+        return Saving(every, False, in_memory, nbytes, host_bytes)
     # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
-    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, nbytes)
+    return Saving(0 if recovery.pause_period(facts, config) else every, True, in_memory, nbytes, host_bytes)

@@ -26,7 +26,6 @@ from weft.job import validation
 from weft.job.equivalence_plan import describe_check
 from weft.job.equivalence_result import Equivalence
 from weft.job.saving import Saving, choose_saving
-from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
@@ -220,10 +219,7 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
 
     # Choose how to save, given the memory that training leaves free.
     used_bytes = host_memory_of(pattern, facts, config, choices.transport.name)
-    free_bytes = facts.memory_left
-    if config.hosts:  # snapshots are in this machine's memory, but the preflight may have measured another's
-        free_bytes = min(free_bytes, memory_left())
-    saving = choose_saving(config, msgspec.structs.replace(facts, memory_left=free_bytes), pattern, total, used_bytes)
+    saving = choose_saving(config, facts, pattern, total, used_bytes)
 
     # Describe the run.
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)

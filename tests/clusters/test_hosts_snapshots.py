@@ -1,0 +1,82 @@
+"""Snapshots stay on their hosts, and survive the loss of one."""
+
+import contextlib
+import os
+import shutil
+import signal
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from tests.support import wide_task
+from tests.support.ssh_runs import Run, assert_clean, step_in
+from tests.support.wide_task import Wide, train_plainly
+
+from weft.finished_run.difference import final_parameters
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts]
+
+
+def network_bytes(host):
+    with host.popen(["cat", "/proc/net/dev"]) as process:
+        fields = process.communicate(timeout=60)[0].partition("eth0:")[2].split()
+    return int(fields[0]) + int(fields[8])
+
+
+def is_quiet(host):
+    before = network_bytes(host)
+    time.sleep(2)
+    return network_bytes(host) - before < 50_000
+
+
+def holds_snapshot(pid):
+    for fd in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if "weft-snapshot" in os.readlink(fd):
+                return True
+    return False
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("width", [512, pytest.param(1940, marks=pytest.mark.soak)], ids=["2M", "30M"])
+@pytest.mark.parametrize("pattern", ["sharded", "allreduce"])
+def test_a_restart_moves_no_tensor_and_the_second_host_may_be_lost(hosts, pattern, width):
+    a, b, _ = hosts
+    gates = a.base / "gates"
+    gates.mkdir()
+    shutil.copy(wide_task.__file__, a.path("wide.py"))
+    run = Run(a, f"--hosts a,b -p {pattern} --steps 100000 -t width={width} -t gates={gates}", task="wide.py")
+    run.train()
+    run.wait_until(lambda: run.events("saved"))
+
+    # Kill a worker, and count the bytes between the new workers' data() and their first loss().
+    old = [event["pid"] for event in run.events("started")]
+    known = set(gates.glob("loss-*"))
+    (gates / "data").touch()
+    (gates / "loss").touch()
+    os.kill(old[1], signal.SIGKILL)
+    run.wait_until(lambda: run.events("restarted") and is_quiet(b))
+    before = network_bytes(b)
+    (gates / "data").unlink()
+    run.wait_until(lambda: len(set(gates.glob("loss-*")) - known) == 2)
+    moved = network_bytes(b) - before
+    assert moved < 200_000  # the smallest shard of a weight has 524 kB
+    assert not holds_snapshot(run.process.pid)
+    (gates / "loss").unlink()
+
+    run.train()
+    first = max(int(line) for pid in old for line in (gates / f"loss-{pid}").read_text().split())
+    second = max(int(path.read_text().split()[-1]) for path in set(gates.glob("loss-*")) - known)
+    assert second < 1.1 * first
+
+    b.destroy()
+    run.wait_until(lambda: run.events("resized"))
+    run.train(1)
+    run.process.send_signal(signal.SIGINT)
+    run.finish(130)
+    restarts = [event["from_step"] for event in run.events("restarted")]
+    print(f"{moved} bytes moved, memory {first} and {second}, restarts from {restarts}")
+    assert min(restarts) > 0
+    torch.testing.assert_close(final_parameters(run.folder), train_plainly(Wide(width), step_in(run.folder)))
+    assert_clean(a)
