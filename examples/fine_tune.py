@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 import peft
-import safetensors.torch
 import torch
 import transformers
 
@@ -131,17 +130,18 @@ def read_csv(path):
 
 
 def save_pretrained(run_dir, folder, merge=False):
-    """Save a run's model, or its LoRA adapter, and the tokenizer as a Hugging Face folder."""
+    """Export a run's model, or its LoRA adapter, together with the tokenizer and the labels."""
     with tempfile.TemporaryDirectory() as temporary:
-        file = Path(temporary, "model.safetensors")
-        weft.export(run_dir, output=file)
+        exported = weft.export(run_dir, "huggingface", temporary if merge else folder, force=True)
         task = FineTune(**json.loads(Path(run_dir, "config.json").read_text())["task"]["options"])
         if merge and task.train != "lora":
             raise weft.ConfigError(f"--merge needs an adapter, and this run had train={task.train}: leave it out.")
-        model = task.model()
-        model.load_state_dict(safetensors.torch.load_file(file))
-    (model.merge_and_unload() if merge else model).save_pretrained(folder)
-    model.config.save_pretrained(folder)  # an adapter alone does not store the labels
+        if merge:
+            model = task.model()
+            model.load_adapter(exported.path, "default")
+            model.merge_and_unload().save_pretrained(folder)
+        elif task.train == "lora":
+            task.model().config.save_pretrained(folder)  # an adapter alone does not store the labels
     task.tokenizer.save_pretrained(folder)
     return task.labels
 

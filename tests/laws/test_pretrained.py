@@ -123,7 +123,9 @@ def test_models_exported_by_the_guide_reproduce_the_validation_loss(monkeypatch:
     for command in re.findall(r"^\$ (.*)", page, re.MULTILINE):
         program, *args = shlex.split(command, comments=True)
         if program == "weft":
-            done = CliRunner().invoke(app, [*args, "-t", "model=no-pooler", "-t", "data=texts.csv", "--steps", "3"])
+            if args[0] == "run":
+                args += ["-t", "model=no-pooler", "-t", "data=texts.csv", "--steps", "3"]
+            done = CliRunner().invoke(app, args)
             assert done.exit_code == 0, done.output
         else:
             monkeypatch.setattr("sys.argv", args)

@@ -42,25 +42,34 @@ def diff(
 def export(
     run_dir: RunArgument,
     to: Annotated[
-        str, typer.Option(help="The format: safetensors, or torch for a state_dict saved with torch.save.")
+        str,
+        typer.Option(
+            help="The format: safetensors, torch for a state_dict saved with torch.save, or huggingface for a folder "
+            "that from_pretrained loads."
+        ),
     ] = "safetensors",
     output: Annotated[
-        Path | None, typer.Option(help="The output file. [default: model.safetensors or model.pt in the run folder]")
+        Path | None,
+        typer.Option(
+            help="The output file or folder. [default: model.safetensors, model.pt or huggingface in the run folder]"
+        ),
     ] = None,
     step: Annotated[
         int | None, typer.Option(help="Export the checkpoint of this step. [default: the latest intact one]")
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="Export the checkpoint kept by --keep-best.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the output if it exists.")] = False,
     json_: Json = False,
 ) -> None:
-    """Export a run's model to a file that plain PyTorch can load."""
+    """Export a run's model to a file that plain PyTorch can load, or to a Hugging Face folder."""
     RunFolder.open(run_dir)  # fail before the slow torch import
     from weft.finished_run.model_export import export as write
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
         echo(f"warning: Skipped a checkpoint that cannot be loaded: {why}", stderr=True)
+    for warning in done.warnings:
+        echo(f"warning: {warning}", stderr=True)
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:

@@ -1,4 +1,4 @@
-"""Export of a run's model as a plain ``state_dict`` file that loads without Weft.
+"""Export of a run's model as a ``state_dict`` file or a Hugging Face folder, which load without Weft.
 
 A safetensors file stores each tensor once. A tied parameter is stored under its first name, and its other names go into
 the metadata, as with ``safetensors.torch.save_model``. Load it with ``safetensors.torch.load_model``, or with
@@ -13,31 +13,33 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
-from safetensors import SafetensorError
-from safetensors.torch import save_file
-from torch import Tensor
-
 from weft.errors import CheckpointError, ConfigError, UnknownName
-from weft.job.trained_model import best_step, check_model_complete, model_of, pick_checkpoint
+from weft.finished_run.huggingface_export import FolderWriter, described_models
+from weft.finished_run.tensor_files import check_dense, write_safetensors, write_torch
+from weft.job.trained_model import best_step, check_model_complete, pick_checkpoint, stored_model
 from weft.resilience.checkpoint import writing
 from weft.storage.atomic import temporary_path
 from weft.storage.run_folder import RunFolder
 from weft.version import __version__
 
-#: The file extension of each format.
-FORMATS = {"safetensors": ".safetensors", "torch": ".pt"}
+#: The default output of each format, in the run folder.
+FORMATS = {"safetensors": "model.safetensors", "torch": "model.pt", "huggingface": "huggingface"}
 
 
 @dataclass(frozen=True)
 class Exported:
-    """The result of ``export``. ``skipped`` has a message for each newer checkpoint that could not be loaded."""
+    """The result of ``export``.
+
+    ``skipped`` has a message for each newer checkpoint that could not be loaded. ``warnings`` describes what
+    ``from_pretrained`` needs besides a Hugging Face folder, or does not load from it.
+    """
 
     path: Path
     step: int
     num_tensors: int
     bytes: int
     skipped: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 def export(
@@ -49,25 +51,27 @@ def export(
     best: bool = False,
     force: bool = False,
 ) -> Exported:
-    """Export the model of a run to a single file. This is the Python equivalent of ``weft export``.
+    """Export the model of a run, one tensor at a time. This is the Python equivalent of ``weft export``.
 
     By default, the latest intact checkpoint is exported. A safetensors file records the task, the step and Weft's
     version in its metadata.
 
     Args:
         run_dir: The run folder.
-        to: "safetensors", or "torch" for a ``state_dict`` saved with ``torch.save``.
-        output: The output file. Defaults to model.safetensors or model.pt in the run folder.
+        to: "safetensors", "torch" for a ``state_dict`` saved with ``torch.save``, or "huggingface" for a folder that
+            ``from_pretrained`` loads.
+        output: The output file or folder. Defaults to model.safetensors, model.pt or huggingface in the run folder.
         step: Export the checkpoint of this step.
         best: Export the checkpoint kept by ``keep_best``.
-        force: Overwrite ``output`` if it exists.
+        force: Overwrite ``output`` if it exists. In a folder, only the model's files are replaced.
 
     Returns:
-        The path, step, number of tensors and size of the exported file.
+        The path, step, number of tensors and size of the export.
 
     Raises:
         CheckpointError: If the checkpoint is missing or damaged, or the file cannot be written.
         ConfigError: If the arguments are invalid, or the file exists and ``force`` is False.
+        Incompatible: If the model cannot be exported as a Hugging Face folder.
 
     Example:
         weft.export("runs/digits-sharded-...", output="digits.safetensors")
@@ -78,50 +82,65 @@ def export(
     if best and step is not None:
         raise ConfigError(f"best=True and step={step} both select the checkpoint to export. Use only one of them.")
     folder = RunFolder.open(run_dir)
-    path = Path(output) if output is not None else folder.path / f"model{FORMATS[to]}"
-    if path.is_dir():
+    path = Path(output) if output is not None else folder.path / FORMATS[to]
+    check_output(path, is_folder=to == "huggingface", force=force)
+    check_model_complete(folder)
+    found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
+    model = stored_model(found)
+    if to != "torch":
+        check_dense(model)
+    metadata = {"format": "pt", "task": folder.config().task.name, "step": str(found.step), "weft": __version__}
+    with writing(path):
+        if to == "huggingface":
+            writer = FolderWriter(path, metadata)
+            writer.write(described_models(found), model)
+            return Exported(path, found.step, writer.num_tensors, writer.bytes, tuple(skipped), tuple(writer.warnings))
+        write_file(path, to, model, metadata)
+    return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
+
+
+def check_output(path: Path, is_folder: bool, force: bool) -> None:
+    if not path.exists():
+        return
+    if path.is_dir() and not is_folder:
         raise ConfigError(f"output={str(path)!r} is a folder. Pass a file name.")
-    if path.exists() and not force:
+    if is_folder:
+        if not path.is_dir():
+            raise ConfigError(f"output={str(path)!r} is a file. Pass a folder name.")
+        if RunFolder(path).events.exists():
+            raise ConfigError(
+                f"output={str(path)!r} is a run folder, whose config.json would be overwritten. Pass another folder."
+            )
+        if not any(path.iterdir()):
+            return
+    if not force:
         raise ConfigError(
             f"{str(path)!r} already exists. Pass --force (force=True in Python) to overwrite it, or choose another "
             "output path."
         )
-    check_model_complete(folder)
-    found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
-    model = model_of(found)
-    metadata = {"format": "pt", "task": folder.config().task.name, "step": str(found.step), "weft": __version__}
+
+
+def write_file(path: Path, to: str, model: Mapping[str, Any], metadata: dict[str, str]) -> None:
     partial = temporary_path(path)
     try:
-        with writing(path):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if to == "torch":
-                torch.save(model, partial)
-            else:
-                tensors, further = deduplicate_tied(model)
-                save_file(tensors, partial, further | metadata)
-            partial.replace(path)
-    except (SafetensorError, RuntimeError) as error:  # how safetensors and torch report write errors
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if to == "torch":
+            write_torch(partial, model)
+        else:
+            tied = tied_names(model)
+            tensors = {name: tensor for name, tensor in model.items() if name not in tied}
+            write_safetensors(partial, tensors, tied | metadata)
+        partial.replace(path)
+    except RuntimeError as error:  # how torch reports write errors
         raise CheckpointError(f"Cannot write {path}: {error}. Free up disk space, or choose another output.") from error
     finally:
         with contextlib.suppress(OSError):  # the folder may not have been created
             partial.unlink()
-    return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
 
 
-def deduplicate_tied(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Remove the duplicates of tied tensors, which safetensors cannot store.
-
-    Returns the state dict with each tensor under its first name only, and a mapping from each removed name to the name
-    that was kept.
-    """
-    kept: dict[int, str] = {}
-    tensors: dict[str, Tensor] = {}
-    further: dict[str, str] = {}
+def tied_names(model: Mapping[str, Any]) -> dict[str, str]:
+    """Map each later name of a tied tensor to its first name."""
+    first: dict[int, str] = {}
     for name, value in model.items():
-        if not isinstance(value, Tensor) or value.layout is not torch.strided:
-            raise ConfigError(f"safetensors supports only dense tensors, and {name} is not one. Use --to torch.")
-        if (first := kept.setdefault(id(value), name)) == name:
-            tensors[name] = value.contiguous()
-        else:
-            further[name] = first
-    return tensors, further
+        first.setdefault(id(value), name)
+    return {name: first[id(value)] for name, value in model.items() if first[id(value)] != name}

@@ -24,6 +24,8 @@ from weft.resilience.scoreboard import Best, Scores
 from weft.storage.run_folder import RunFolder
 from weft.task import Task
 
+LAZY = ("model", "optimizer", "optimizers")  # scripts save a list of optimizers
+
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
     """Load the model from a run's latest or best checkpoint. If ``task`` is None, the run's own task builds it."""
@@ -104,7 +106,8 @@ def check_model_complete(folder: RunFolder) -> None:
 def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
     """Load the latest intact checkpoint, or the one saved at ``step``, without its per-process state.
 
-    Returns the checkpoint, and the reason for each damaged checkpoint that was skipped.
+    Returns the checkpoint, and the reason for each damaged checkpoint that was skipped. The tensors of the model and
+    the optimizer stay on disk, as ``StoredTensor`` objects.
     """
     paths = checkpoint.list_checkpoints(folder.checkpoints)
     if not paths:
@@ -119,13 +122,18 @@ def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, li
             raise CheckpointError(
                 f"The run {str(folder.path)!r} has no checkpoint for step {step}. Available steps: {have}."
             )
-        return checkpoint.load(steps[step], only=(COMMON_PART,)), []
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
+        return checkpoint.load(steps[step], only=(COMMON_PART,), lazy=LAZY), []
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,), lazy=LAZY)
     if found is None:
         raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return found, skipped
 
 
 def model_of(found: Checkpoint) -> dict[str, Any]:
+    """Read the model's state dict into memory."""
+    return dict(checkpoint.materialize(stored_model(found)))
+
+
+def stored_model(found: Checkpoint) -> dict[str, Any]:
     state: Any = found.parts[COMMON_PART]
     return dict(state["model"])

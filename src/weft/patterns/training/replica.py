@@ -6,7 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
 
 import numpy as np
@@ -34,6 +34,7 @@ from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, eval
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gpu_clock import GpuClock
+from weft.patterns.training.huggingface_meta import huggingface_meta
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ParameterWatcher
@@ -351,8 +352,12 @@ class Replica(WorkerModel):
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
         load_optimizer_state_by_name(self.optimizer, self.params, state)
 
+    @cached_property
+    def _model_meta(self) -> dict[str, Any]:
+        return huggingface_meta(self.model)
+
     def meta(self) -> dict[str, Any]:
-        meta = {"sampler": self.feed.state_dict()}
+        meta = {"sampler": self.feed.state_dict()} | self._model_meta
         return meta if self.balancer is None else meta | {"balance": self.balancer.state_dict()}
 
     def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:

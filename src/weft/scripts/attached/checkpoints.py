@@ -21,6 +21,7 @@ from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.attributes.extra_state import place_extra_state
+from weft.patterns.training.huggingface_meta import huggingface_meta
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
@@ -96,9 +97,11 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
         if link.rank == 0 or training.optimizers_differ:
             part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
+        model_meta = huggingface_meta(training.model) if link.rank == 0 else {}
         training.lockstep.agree(Call.SAVE)  # for a sharded model, the other workers help to gather it here
         step = training.lockstep.steps
         meta = {
+            **model_meta,
             "step": step,
             "pattern": config.pattern,
             "pattern_options": config.pattern_options,

@@ -14,6 +14,7 @@ from weft.patterns.context import Context
 from weft.patterns.parameter_server.shard import FullModel, merge_shard_states
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.patterns.training.data_feed import make_feed
+from weft.patterns.training.huggingface_meta import huggingface_meta
 from weft.patterns.training.rng_state import host_rng_state, seed_everything
 
 
@@ -25,6 +26,7 @@ class CheckpointBuilder:
         self.workers, self.seed = ctx.world, ctx.config.seed
         self.feed = make_feed(full_model.train, dataclasses.replace(ctx, rank=0))
         self.position = full_model.version  # the index of the feed's next batch
+        self.model_meta = huggingface_meta(full_model.model)
         if ctx.resume is not None:
             self.feed.load_state_dict(ctx.resume.meta["sampler"])
             self.feed.load_stream_state(ctx.resume.parts[COMMON_PART].get("stream"))
@@ -36,7 +38,7 @@ class CheckpointBuilder:
             self.position += 1
 
     def meta(self) -> dict[str, Any]:
-        return {"sampler": self.feed.state_dict()}
+        return {"sampler": self.feed.state_dict()} | self.model_meta
 
     def parts(self, states: Sequence[dict[str, Any]], version: int) -> dict[str, Any]:
         """Return the checkpoint after ``version`` updates. ``states`` holds the state of each shard, in order."""

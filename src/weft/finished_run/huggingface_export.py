@@ -1,0 +1,189 @@
+"""Export of a checkpoint as a folder that ``from_pretrained`` of transformers or peft loads."""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch import Tensor
+
+from weft.errors import CheckpointError, Incompatible
+from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
+from weft.finished_run.tensor_files import write_safetensors
+from weft.patterns.training.huggingface_meta import META_KEY, Pretrained, plain_key
+from weft.resilience.checkpoint import Checkpoint, StoredTensor
+
+SHARD_BYTES = 5 * 10**9
+BASE_FOLDER = "base"
+OTHER_TENSORS = "other_tensors.safetensors"
+#: Files of an earlier export that ``from_pretrained`` could mix up with a newly written model.
+MODEL_FILES = re.compile(
+    r"(model(-\d+-of-\d+)?|adapter_model|other_tensors)\.safetensors(\.index\.json)?|(adapter|generation)_config\.json"
+)
+
+State = Mapping[str, StoredTensor]
+
+
+def described_models(found: Checkpoint) -> list[Pretrained]:
+    """Return the Hugging Face models of a checkpoint. Raises Incompatible unless they can be exported."""
+    try:
+        models = msgspec.convert(found.meta.get(META_KEY, []), list[Pretrained])
+    except msgspec.ValidationError as error:
+        raise CheckpointError(f"The model description in {found.path} is invalid: {error}. {WITHOUT_EXPORT}") from error
+    if not models:
+        raise Incompatible(
+            f"The checkpoint {found.path} does not describe a transformers or peft model. Either the run has none, or "
+            f"the checkpoint comes from `weft serve` or an earlier version of Weft. {WITHOUT_EXPORT}"
+        )
+    for model in models:
+        if model.error:
+            raise Incompatible(f"Cannot export the model as a Hugging Face folder ({model.error}). {WITHOUT_EXPORT}")
+    return models
+
+
+class FolderWriter:
+    """A writer of one exported folder. Files are staged first, so that a failure leaves an earlier export intact."""
+
+    def __init__(self, output: Path, metadata: Mapping[str, str]) -> None:
+        self.output = output
+        self.metadata = metadata
+        self.num_tensors = 0
+        self.bytes = 0
+        self.warnings: list[str] = []
+
+    def write(self, models: list[Pretrained], state: State) -> None:
+        state = {plain_key(key): tensor for key, tensor in state.items()}
+        self.output.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self.output, prefix=".export-") as temporary:
+            staging = Path(temporary)
+            covered: set[int] = set()
+            for model in models:
+                name = model.prefix.rstrip(".") if len(models) > 1 else ""
+                own = below(model.prefix, state)
+                covered.update(map(id, own.values()))
+                if model.adapters:
+                    self._write_adapters(staging / name, model, own, base_path=self.output / name / BASE_FOLDER)
+                else:
+                    self._write_model(staging / name, model, own)
+
+            others = {key: tensor for key, tensor in state.items() if id(tensor) not in covered}
+            if others:
+                self._write_tensors(staging / OTHER_TENSORS, others)
+                self.warnings.append(
+                    f"from_pretrained does not load tensors outside the Hugging Face model, such as "
+                    f"{next(iter(others))!r}. They are in {self.output / OTHER_TENSORS}."
+                )
+            self._publish(staging, self.output)
+
+    def _write_model(self, folder: Path, model: Pretrained, state: State) -> None:
+        weights = SavedWeights(model, state)
+        if not model.is_builtin:
+            self.warnings.append(
+                f"The folder does not include the code of {model.architecture or 'the base model'}, which is not part "
+                "of transformers. Load the weights with that class."
+            )
+        if weights.unexpected:
+            self.warnings.append(
+                f"from_pretrained ignores tensors that were added to {model.architecture}, such as "
+                f"{weights.unexpected[0]!r}. Load them from the safetensors files yourself."
+            )
+
+        shards = split_into_shards(weights.tensors)
+        for file, tensors in shards.items():
+            self._write_tensors(folder / file, tensors, weights)
+        if len(shards) > 1:
+            index = {
+                "metadata": {"total_size": sum(tensor.nbytes for tensor in weights.tensors.values())},
+                "weight_map": {name: file for file, tensors in shards.items() for name in tensors},
+            }
+            write_json(folder / "model.safetensors.index.json", index)
+        if model.config:
+            current = {"architectures": [model.architecture], "dtype": main_dtype(state)}
+            write_json(folder / "config.json", json.loads(model.config) | current)
+        if model.generation_config:
+            write_json(folder / "generation_config.json", json.loads(model.generation_config))
+
+    def _write_adapters(self, folder: Path, model: Pretrained, state: State, base_path: Path) -> None:
+        for name, adapter in model.adapters.items():
+            target = folder if name == "default" or len(model.adapters) == 1 else folder / name
+            # Non-persistent buffers are not in the checkpoint.
+            tensors = {saved: state[key] for saved, key in adapter.keys.items() if key in state}
+            self._write_tensors(target / "adapter_model.safetensors", tensors)
+            config = json.loads(adapter.config)
+            if model.why_base_needed:
+                config |= {"base_model_name_or_path": str(base_path.absolute()), "revision": None}
+                if "init_lora_weights" in config:
+                    config["init_lora_weights"] = True  # methods such as PiSSA would modify the base a second time
+            write_json(target / "adapter_config.json", config)
+        if model.why_base_needed:
+            self._write_model(folder / BASE_FOLDER, model, base_state(model, state))
+            self.warnings.append(f"The adapter needs the base model in {base_path}, because {model.why_base_needed}.")
+
+    def _write_tensors(self, path: Path, tensors: Mapping[str, Any], weights: SavedWeights | None = None) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_safetensors(path, tensors, self.metadata, weights.read if weights else None)
+        self.num_tensors += len(tensors)
+
+    def _publish(self, staged: Path, target: Path) -> None:
+        """Move the staged files into ``target``. Unrelated files, such as a tokenizer's, are kept."""
+        target.mkdir(exist_ok=True)
+        if (staged / "config.json").exists():
+            for path in target.iterdir():
+                if MODEL_FILES.fullmatch(path.name):
+                    path.unlink()
+        for path in staged.iterdir():
+            if path.is_dir():
+                self._publish(path, target / path.name)
+            else:
+                self.bytes += path.stat().st_size
+                path.replace(target / path.name)
+
+
+def below(prefix: str, state: State) -> State:
+    return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+
+
+def base_state(model: Pretrained, state: State) -> State:
+    """Return the state of the base model, under the keys that it had before peft wrapped its layers."""
+    return {
+        re.sub(r"\.(base_layer|original_module|token_adapter)(?=\.)", "", key): tensor
+        for key, tensor in below(model.base_prefix, state).items()
+        if not any(
+            name in key.split(".") and model.base_prefix + key in adapter.keys.values()
+            for name, adapter in model.adapters.items()
+        )
+    }
+
+
+def split_into_shards(tensors: Mapping[str, Tensor]) -> dict[str, dict[str, Tensor]]:
+    """Return the tensors of each file, by file name."""
+    shards: list[dict[str, Tensor]] = [{}]
+    size = 0
+    for name, tensor in tensors.items():
+        if size and size + tensor.nbytes > SHARD_BYTES:
+            shards.append({})
+            size = 0
+        shards[-1][name] = tensor
+        size += tensor.nbytes
+    if len(shards) == 1:
+        return {"model.safetensors": shards[0]}
+    return {f"model-{k:05}-of-{len(shards):05}.safetensors": shard for k, shard in enumerate(shards, 1)}
+
+
+def main_dtype(state: State) -> str:
+    """Return the name of the floating-point dtype that takes the most space."""
+    sizes = Counter({"float32": 0})
+    for tensor in state.values():
+        if tensor.dtype.is_floating_point:
+            sizes[str(tensor.dtype).removeprefix("torch.")] += tensor.nbytes
+    return sizes.most_common(1)[0][0]
+
+
+def write_json(path: Path, fields: Mapping[str, Any]) -> None:
+    path.write_text(json.dumps(fields, indent=2) + "\n")

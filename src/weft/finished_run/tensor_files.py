@@ -1,0 +1,57 @@
+"""Writers of safetensors and torch files that hold one tensor in memory at a time."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from weft.errors import ConfigError
+from weft.resilience.checkpoint import StoredTensor, materialize
+from weft.resilience.checkpoint.parts import bytes_of, in_file_order
+
+
+def check_dense(state: Mapping[str, Any]) -> None:
+    for name, value in state.items():
+        if not isinstance(value, StoredTensor):
+            raise ConfigError(f"safetensors supports only dense tensors, and {name} is not one. Use --to torch.")
+
+
+def write_safetensors(
+    path: Path,
+    tensors: Mapping[str, Any],
+    metadata: Mapping[str, str],
+    read: Callable[[str], Tensor] | None = None,
+) -> None:
+    """Write stored tensors. With ``read``, ``tensors`` only gives the shapes and dtypes, and ``read`` the values."""
+    header, ordered = in_file_order(tensors, dict(metadata))
+    with path.open("wb") as file:
+        file.write(header)
+        for name, tensor in ordered.items():
+            file.write(bytes_of(read(name) if read else tensor.read()))
+
+
+def write_torch(path: Path, state: Mapping[str, Any]) -> None:
+    """Write a state dict of stored tensors with ``torch.save``.
+
+    ``torch.save`` needs all tensors at once, so each is mapped from a temporary file, whose pages the kernel can evict.
+    """
+    distinct = {id(value): value for value in state.values()}  # tied tensors stay tied
+    mapped = {key: file_backed(value, path.parent) for key, value in distinct.items()}
+    torch.save({name: mapped[id(value)] for name, value in state.items()}, path)
+
+
+def file_backed(value: Any, folder: Path) -> Any:
+    """Load a stored value. A tensor is backed by an unlinked file in ``folder``."""
+    if not isinstance(value, StoredTensor) or not value.nbytes:
+        return materialize(value)
+    tensor = value.read()
+    with tempfile.NamedTemporaryFile(dir=folder) as file:
+        file.write(bytes_of(tensor.as_strided([tensor.numel()], [1])))  # in memory order, to keep the strides
+        file.flush()
+        flat = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype)
+    return flat.as_strided(tensor.shape, tensor.stride())

@@ -1,0 +1,257 @@
+"""`weft export --to huggingface`, compared with what transformers and peft save and load themselves."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tests.support.command_line import weft_command
+from torch import Tensor, nn
+
+import weft
+from weft.errors import CheckpointError, ConfigError, Incompatible
+from weft.resilience import checkpoint
+
+TOKENS = torch.arange(72).reshape(12, 6) % 61
+SIZES = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
+HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}
+
+
+@pytest.fixture(scope="module")
+def preloaded() -> Iterator[None]:
+    with weft.warm(["peft", "transformers.models.llama.modeling_llama"]):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.chdir(tmp_path)
+    pytest.importorskip("peft")
+    if request.node.get_closest_marker("multiprocess"):
+        request.getfixturevalue("preloaded")
+
+
+def language_model(family: str = "llama", **options: Any) -> Any:
+    import transformers
+
+    config = transformers.AutoConfig.for_model(family, **SIZES | HEADS | options, use_cache=False)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    model.generation_config.max_new_tokens = 7
+    return model
+
+
+class Tune(weft.Task):
+    def __init__(self, build: Any) -> None:
+        self.build = build
+
+    def model(self) -> nn.Module:
+        return self.build().train()
+
+    def data(self) -> Any:
+        return list(TOKENS[:8]), list(TOKENS[8:])
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        return model(input_ids=batch, labels=batch).loss
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=0.5)
+
+
+def train(build: Any, **settings: Any) -> Any:
+    """Train into the folder "run", and return the model."""
+    settings = {"cluster": "inprocess", "workers": 1} | settings
+    return weft.run(Tune(build), steps=2, batch=4, run_dir="run", **settings).model(task=Tune(build))
+
+
+def weights_in(folder: str) -> dict[str, Tensor]:
+    return {name: t for file in Path(folder).glob("*model*.safetensors") for name, t in load_file(file).items()}
+
+
+def assert_loads_as(folder: str, trained: Any) -> None:
+    import peft
+    import transformers
+
+    auto = peft.AutoPeftModelForCausalLM if hasattr(trained, "peft_config") else transformers.AutoModelForCausalLM
+    torch.testing.assert_close(auto.from_pretrained(folder)(TOKENS).logits, trained(TOKENS).logits)
+
+
+def full(*values: Any) -> Any:
+    return pytest.param(*values, marks=pytest.mark.full)
+
+
+def split(kind: str, pattern: str) -> Any:
+    settings = {"pattern": pattern, "cluster": "local", "workers": 2}
+    return pytest.param(kind, settings, marks=[pytest.mark.full, pytest.mark.multiprocess], id=f"{kind}-{pattern}")
+
+
+@pytest.mark.parametrize(
+    ("family", "settings"),
+    [
+        pytest.param("mixtral", {}, marks=pytest.mark.ci),
+        full("gpt2", {"pattern": "ps", "dtype": "float64"}),
+        split("llama", "sharded"),
+        split("llama", "tensor"),
+    ],
+)
+def test_folder_equals_save_pretrained(family: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    trained = train(lambda: language_model(family, tie_word_embeddings=True), **settings)
+    trained.save_pretrained("expected")
+    weft.export("run", "huggingface", "out")
+    assert sorted(os.listdir("out")) == sorted(os.listdir("expected"))
+
+    # Replace the single file with shards.
+    Path("out/tokenizer.json").touch()
+    monkeypatch.setattr("weft.finished_run.huggingface_export.SHARD_BYTES", 10_000)
+    weft_command("export", "run", "--to", "huggingface", "--output", "out", "--force", check=True)
+    assert Path("out/tokenizer.json").exists()
+    assert not Path("out/model.safetensors").exists()
+    torch.testing.assert_close(weights_in("out"), weights_in("expected"), rtol=0, atol=0)
+    for file in ("config.json", "generation_config.json"):
+        assert json.loads(Path("out", file).read_text()) == json.loads(Path("expected", file).read_text())
+    assert_loads_as("out", trained)
+
+
+def adapted(kind: str, source: str) -> Any:
+    import peft
+    import transformers
+
+    model = language_model() if kind == "from-config" else transformers.AutoModelForCausalLM.from_pretrained(source)
+    config = peft.LoraConfig(task_type="CAUSAL_LM", r=2, use_dora=kind == "dora", modules_to_save=["lm_head"])
+    if kind == "prompt":
+        config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    if kind == "resized":
+        model.resize_token_embeddings(70)
+    if kind == "add_adapter":
+        model.add_adapter(config)
+        return model
+    wrapped = peft.get_peft_model(model, config)
+    model.model.norm.requires_grad_(kind == "unfrozen")
+    return wrapped
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        pytest.param("lora", {}, marks=pytest.mark.ci),
+        *(full(kind, {}) for kind in ("dora", "prompt", "add_adapter", "from-config", "resized", "unfrozen")),
+        split("lora", "sharded"),
+        split("lora", "pipeline"),
+    ],
+)
+def test_adapter_loads_in_peft(kind: str, settings: dict[str, Any], tmp_path: Path) -> None:
+    language_model().save_pretrained("source")
+    trained = train(lambda: adapted(kind, str(tmp_path / "source")), **settings)
+    trained.save_pretrained("expected", save_embedding_layers=False)
+    weft.export("run", "huggingface", "out")
+    torch.testing.assert_close(weights_in("out"), weights_in("expected"), rtol=0, atol=0)
+    assert Path("out/base").exists() == (kind in ("from-config", "resized", "unfrozen"))
+    assert_loads_as("out", trained)
+
+
+class Wrapper(nn.Module):
+    def __init__(self, has_teacher: bool) -> None:
+        super().__init__()
+        self.student = language_model()
+        self.teacher = language_model().requires_grad_(False) if has_teacher else None
+        self.scale = nn.Parameter(torch.ones(()))
+
+    def forward(self, **batch: Tensor) -> Any:
+        output = self.student(**batch)
+        output.loss = output.loss * self.scale
+        return output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("has_teacher", "folder"), [(False, "out"), (True, "out/student")])
+def test_model_inside_another_module(has_teacher: bool, folder: str) -> None:
+    trained = train(lambda: Wrapper(has_teacher))
+    assert "'scale'" in weft_command("export", "run", "--to", "huggingface", "--output", "out", check=True).stderr
+    assert_loads_as(folder, trained.student)
+    assert load_file("out/other_tensors.safetensors") == {"scale": trained.scale}
+
+
+SCRIPT = """
+import peft, torch, transformers, weft
+run = weft.attach()
+model = transformers.AutoModelForCausalLM.from_pretrained("source")
+model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", modules_to_save=["lm_head"]))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+loader = torch.utils.data.DataLoader(torch.arange(48).reshape(8, 6), batch_size=4)
+model, optimizer, loader = run.prepare(model, optimizer, loader)
+for batch in loader:
+    optimizer.zero_grad()
+    model(input_ids=batch, labels=batch).loss.backward()
+    optimizer.step()
+run.save()
+if run.rank == 0:
+    model.save_pretrained("expected")
+"""
+
+
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_attached_script() -> None:
+    language_model().save_pretrained("source")
+    Path("train.py").write_text(SCRIPT)
+    weft_command("launch", "--workers", "2", "--pattern", "sharded", "--run-dir", "run", "train.py", check=True)
+    weft.export("run", "huggingface", "out")
+    torch.testing.assert_close(weights_in("out"), weights_in("expected"), rtol=0, atol=0)
+
+
+def save_changed(step: int, state: dict[str, Tensor], **changes: Any) -> None:
+    """Add a checkpoint with ``state`` to the run. Its model description has ``changes``, and is absent without any."""
+    root = Path("run/checkpoints")
+    meta = checkpoint.read_manifest(checkpoint.list_checkpoints(root)[0]).meta
+    described = meta.pop("huggingface")[0]
+    if changes:
+        meta["huggingface"] = [described | changes]
+    checkpoint.save(root, parts={"worker-0": {"model": state}}, step=step, world=1, meta=meta, keep=10)
+
+
+@pytest.mark.full
+def test_rejections() -> None:
+    state = train(language_model).state_dict()
+    for output, message in [("run", "is a run folder"), ("run/config.json", "is a file"), (".", "already exists")]:
+        with pytest.raises(ConfigError, match=message):
+            weft.export("run", "huggingface", output)
+    cases = [
+        ({}, Incompatible, "does not describe a transformers or peft model"),
+        ({"prefix": "../up."}, CheckpointError, "description .* is invalid"),
+        ({"architecture": "Trainer"}, Incompatible, "not a model class"),
+        ({"architecture": "LlamaForSequenceClassification"}, Incompatible, "no tensor 'score.weight'"),
+    ]
+    for step, (changes, kind, message) in enumerate(cases, 3):
+        save_changed(step, state, **changes)
+        with pytest.raises(kind, match=message):
+            weft.export("run", "huggingface", "out")
+        assert not list(Path("out").glob("*"))
+
+
+LIMITED = """
+import resource, psutil, torch, weft
+torch.set_num_threads(1)
+weft.export("run", "huggingface", "small", step=2)  # completes the imports
+limit = psutil.Process().memory_info().data + 70_000_000
+resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+for to in ("huggingface", "safetensors", "torch"):
+    assert weft.export("run", to).bytes > 150_000_000
+"""
+
+
+@pytest.mark.full
+def test_all_formats_export_with_less_memory_than_the_model() -> None:
+    train(lambda: language_model("mixtral"))
+    large = language_model("mixtral", hidden_size=128, intermediate_size=512, num_hidden_layers=24)
+    save_changed(3, large.state_dict(), config=large.config.to_json_string())
+    subprocess.run([sys.executable, "-c", LIMITED], check=True)
+    assert_loads_as("run/huggingface", large.eval())
+    torch.testing.assert_close(torch.load("run/model.pt"), large.state_dict(), rtol=0, atol=0)
