@@ -210,6 +210,16 @@ class Workload(Aspect[P_co]):
     def accumulates(self) -> bool:
         return self.accumulation_steps > 1
 
+    @property
+    def uses_autocast(self) -> bool:
+        """Whether the pattern, or the one nested in it, runs forward passes under bfloat16 autocast."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return getattr(inner, "autocast", "none") == "bf16"
+
+    def planned_microbatches(self, param_bytes: int, config: Config) -> int:
+        """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""
+        return self.accumulation_steps
+
     def has_microbatches(self, facts: Facts) -> bool:
         """Return True if a worker calls the task's loss several times per step."""
         return self.accumulates

@@ -65,7 +65,10 @@ def chosen(task: weft.Task, asked: str = "auto") -> tuple[Casting, str]:
     train, test = task.data()
     few = np.arange(8)
     return choose(
-        task, task.model(), asked, lambda: (BatchCollator(train, task).load(few), BatchCollator(test, task).load(few))
+        task,
+        task.model(),
+        asked,
+        lambda size: (BatchCollator(train, task).load(few[:size]), BatchCollator(test, task).load(few[:size])),
     )
 
 

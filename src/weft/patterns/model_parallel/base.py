@@ -44,6 +44,7 @@ from weft.patterns.model_parallel.pipeline.schedule.choose import describe_sched
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     AUTO,
+    MICROBATCHES_PER_WORKER,
     ChosenPipeline,
     PipelineOptions,
     choose,
@@ -209,6 +210,16 @@ class SplitWorkload(Workload[SplitPattern]):
 
     def splits_batches(self, workers: int) -> bool:
         return super().splits_batches(workers) or self.pattern.layout(workers).pipeline > 1
+
+    def planned_microbatches(self, param_bytes: int, config: Config) -> int:
+        workers = self.pattern.layout(config.workers).pipeline
+        if workers == 1:
+            return self.accumulation_steps
+        asked = self.pattern.pipelined
+        most = -(-MICROBATCHES_PER_WORKER * workers // asked.chunks)
+        # For a smaller model, the number depends on the activations of a local batch (see worthwhile_microbatches).
+        is_large = param_bytes >= most * config.grain_bytes * asked.chunks
+        return asked.microbatches or (most if is_large else 1)
 
     def has_microbatches(self, facts: Facts) -> bool:
         return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)

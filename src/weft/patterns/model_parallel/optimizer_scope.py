@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
+from weft.patterns.preflight.gradient_averaging import sketch
 from weft.patterns.training.divergence_check import numeric_options
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.optimizers.optimizer_state import options_of
@@ -61,7 +62,7 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
     The steps update copies of the parameters, so the model is unchanged.
 
     Returns:
-        A dict that maps each parameter name to the parameter's change, and each parameter group's index to its numeric
+        A dict that maps each parameter name to a sketch of its change, and each parameter group's index to its numeric
         hyperparameters. The result is None if the optimizer uses random numbers, because such runs cannot be compared.
     """
     own = dict(model.named_parameters())
@@ -80,7 +81,7 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
         optimizer.step()
         if random_state(copies.values()) != before:
             return None
-    found: dict[str | int, Tensor] = {name: (copies[name].detach() - own[name].detach()).double() for name in names}
+    found: dict[str | int, Tensor] = {name: sketch(copies[name].detach() - own[name].detach()) for name in names}
     for number, (group, options) in enumerate(zip(optimizer.param_groups, options_of(optimizer), strict=True)):
         if group["params"]:
             found[number] = torch.tensor([float(value) for value in numeric_options(options)], dtype=torch.float64)

@@ -137,8 +137,8 @@ def check_modes(task: Task, model: nn.Module) -> None:
         )
 
 
-def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> None:
-    """Check that ``loss`` uses each parameter only while FSDP would have it gathered.
+def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> Tensor:
+    """Check that ``loss`` uses each parameter only while FSDP would have it gathered, and return its result.
 
     A parameter is gathered during the forward pass of its block. Parameters outside any block are gathered when the
     model is called.
@@ -188,7 +188,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
     try:
         with Uses():
-            loss()
+            output = loss()
     finally:
         for handle in handles:
             handle.remove()
@@ -198,6 +198,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
             "fully_shard needs to detect the start of a step. Move the computation into the model's forward and call "
             "the model, or use --pattern allreduce, tensor or pipeline."
         )
+    return output
 
 
 def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> None:

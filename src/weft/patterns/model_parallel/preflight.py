@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,7 +13,7 @@ from torch import nn
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.errors import Incompatible
-from weft.patterns.facts import Casting, Facts, ShardingFacts
+from weft.patterns.facts import Casting, Facts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
@@ -29,11 +30,14 @@ from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.replica import deferred_init
+from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
+from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
@@ -74,9 +78,11 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         check_independent_updates(task, model)
     if layout.sharded > 1:
         check_modes(task, model)
-        check_uses(task, model, lambda: task.loss(model, batch(share)), stays=not pattern.reshard_after_forward)
-        if pattern.reshard_after_forward:
-            check_results(task, model, lambda: task.loss(model, batch(share)))
+        loss = partial(task.loss, model, batch(tried.microbatch))
+        if pattern.reshard_after_forward:  # one forward pass serves both checks
+            check_results(task, model, partial(check_uses, task, model, loss, stays=False))
+        else:
+            check_uses(task, model, loss, stays=True)
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(
@@ -85,10 +91,17 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
         by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None
-        learned["tensor"] = learn_tensor(task, model, batch(share), layout.tensor, by_sequence)
+        learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
-        wanted = worthwhile_microbatches(facts, config, layout, pattern.pipelined.chunks)
+        sizes = facts
+        if pattern.workload.uses_autocast and tried.microbatch == share:
+            # The number of micro-batches affects the result, so it does not depend on the precision.
+            saved = SavedBytes(model)
+            with full_precision(), saved:
+                task.loss(model, batch(share))
+            sizes = replace(facts, activation_bytes=saved.total)
+        wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
         microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
@@ -98,3 +111,25 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         known = replace(known, is_by_size=config.grain_bytes > 0 and not pattern.pipelined.microbatches)
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
     return replace(facts, **learned)
+
+
+def plan_tensor_parallelism(
+    tried: TriedTask, share: int, degree: int, by_sequence: SequenceParallelRequest | None
+) -> TensorFacts:
+    """Find the tensor-parallel plan on a micro-batch, and scale its costs to a local batch of ``share`` examples."""
+    examples = min(share, max(2, tried.microbatch))  # DTensor treats a dimension of size 1 specially
+    batch = tried.batch(examples)
+    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence)
+    if examples == share:
+        return plan
+    ratio = share / examples
+    # The plan includes the collectives on gradients, which further micro-batches do not repeat.
+    repeated = dry_run(tried.task, tried.model, batch, plan)
+    return replace(
+        plan,
+        exchanged=plan.exchanged + round((ratio - 1) * repeated.exchanged),
+        gathered=plan.gathered + round((ratio - 1) * repeated.gathered),
+        scattered=plan.scattered + round((ratio - 1) * repeated.scattered),
+        compute_s=ratio * plan.compute_s,
+        activation_bytes=round(ratio * plan.activation_bytes),
+    )

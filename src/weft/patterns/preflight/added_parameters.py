@@ -6,7 +6,6 @@ A single trial step cannot reveal this. Instead, the check steps the scheduler i
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from copy import copy
 from inspect import unwrap
@@ -20,7 +19,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.preflight.optimizer import scheduled
 from weft.task import Parameters, Task
 
-TIME_LIMIT_S = 1.0  # the time limit for running a scheduler ahead
+MAX_STEPS = 100_000  # how far a scheduler is run ahead; workers detect a later addition when it happens
 ADD = "add_param_group"
 
 
@@ -62,9 +61,10 @@ def step_that_adds_parameters(
     """Step a custom scheduler in advance to find out whether it adds parameters to the optimizer.
 
     Return the step at which it does so and the scheduler's class name, or None if no parameters are added within
-    ``total_steps`` or the time limit.
+    ``total_steps`` or ``MAX_STEPS``.
     """
-    until, held, kind = time.perf_counter() + TIME_LIMIT_S, 0, ""
+    held = 0
+    kind = ""
     # Use a copy, because a task may store its optimizer.
     for step, optimizer, schedule in scheduled(copy(task), Parameters(params), total_steps + 1):
         now = sum(len(group["params"]) for group in optimizer.param_groups)
@@ -72,7 +72,7 @@ def step_that_adds_parameters(
             return step, kind
         held, kind = now, type(schedule).__name__
         every = (schedule, *getattr(schedule, "_schedulers", ()))
-        if time.perf_counter() > until or all(type(each).__module__.startswith("torch.") for each in every):
+        if step == MAX_STEPS or all(type(each).__module__.startswith("torch.") for each in every):
             break
     return None
 

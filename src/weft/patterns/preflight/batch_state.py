@@ -23,7 +23,7 @@ MAX_ATTRIBUTES = 20
 
 @full_precision()
 def batch_state_warning(
-    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location], microbatch: int
 ) -> str:
     """Return a warning if the task carries batch statistics between steps in a plain attribute, or "" if not.
 
@@ -31,7 +31,7 @@ def batch_state_warning(
     """
     if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
         return ""
-    chosen = spread_indices(examples, min(examples, 2 * PROBE_EXAMPLES))
+    chosen = spread_indices(examples, min(examples, 2 * max(2, min(microbatch, PROBE_EXAMPLES))))
     try:
         first, second = map(batch, np.array_split(chosen, 2))
         found = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.loss import LoadBatch, preserve_model_state, spread_indices
+from weft.patterns.preflight.loss import MAX_PROBE, LoadBatch, half_size, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.precision import full_precision
 from weft.patterns.training.rng_state import seed_everything
@@ -21,7 +22,7 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 @full_precision()
 def buffer_averaging_warning(
-    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
 ) -> str:
     """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
 
@@ -31,7 +32,7 @@ def buffer_averaging_warning(
     """
     if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = spread_indices(examples, 2 * HALF)
+    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
@@ -51,7 +52,7 @@ def buffer_averaging_warning(
 
 @full_precision()
 def microbatch_buffer_warning(
-    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str]
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
 ) -> str:
     """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
 
@@ -59,10 +60,10 @@ def microbatch_buffer_warning(
     """
     if examples < 2 or not (names := without_batch_norm(model, running)):
         return ""
-    chosen = spread_indices(examples, 2 * HALF)
+    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
     after = partial(buffers_after, task, model, batch, names)
     try:
-        whole, sequential = after(chosen), after(chosen[:HALF], chosen[HALF:])
+        whole, sequential = after(chosen), after(*np.split(chosen, 2))
         found = [repr(name) for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
     except Exception:  # the task need not accept batches of this size
         return ""

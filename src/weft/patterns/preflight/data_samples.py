@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -21,7 +20,6 @@ from weft.task import Task
 from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing
 
 NUM = 16
-LIMIT_S = 0.2  # the time limit for all samples; only those taken in time are compared
 GOLDEN = 0.6180339887498949
 DEPTH = 6  # the nesting limit for containers
 
@@ -29,8 +27,7 @@ DEPTH = 6  # the nesting limit for containers
 def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]:
     """Return fingerprints of a few examples spread across a map-style ``dataset``.
 
-    For a stream, pass its initial examples as ``first``. Examples are visited in a fixed order, so a result that the
-    time limit cuts short is a prefix of the full one. If loading an example raises an error, return an empty list.
+    For a stream, pass its initial examples as ``first``. If loading an example raises an error, return an empty list.
     """
     if first is not None:
         return [sample_of(example) for example in first[:NUM]]
@@ -66,12 +63,9 @@ def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
 
 
 def _spread_samples(dataset: Any) -> list[Sample]:
-    until = time.monotonic() + LIMIT_S
     found: list[Sample] = []
     places = dict.fromkeys(int(k * GOLDEN % 1 * len(dataset)) for k in range(NUM))
     for place in places:
-        if found and time.monotonic() > until:
-            break
         sample, again = sample_of(dataset[place]), sample_of(dataset[place])
         found.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
     return found

@@ -47,13 +47,20 @@ class Loss(nn.Module):
         first_evaluation(self.task, self.model, held_out)
 
 
-def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple[Any, Any]]) -> tuple[Casting, str]:
+def choose(
+    task: Task,
+    model: nn.Module,
+    asked: str,
+    batches: Callable[[int], tuple[Any, Any]],
+    microbatch: int = PROBE_EXAMPLES,
+) -> tuple[Casting, str]:
     """Decide which tensors to cast. Return the Casting and a precision warning, which is "" if there is none.
 
     Args:
         model: The model on its device, with the dtypes that the task gave it.
         asked: A dtype name, or "auto".
-        batches: Returns a small, freshly collated training batch and validation batch.
+        batches: Returns a freshly collated training batch and validation batch of up to the given size.
+        microbatch: The size of the run's micro-batches.
     """
     if asked != AUTO:
         return Casting(dtype=asked), ""
@@ -63,10 +70,14 @@ def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple
         sizes[p.dtype] += p.numel() if p.is_floating_point() else 0
     most = sizes.most_common(1)[0][0] if sizes.total() else torch.float32
     inputs: dict[str, Tensor] = {}
-    for batch in batches():
+    for batch in batches(PROBE_EXAMPLES):
         inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != most}
     of_model = [n for n, t in numbers.items() if t.dtype != most]
-    trial, name = CastingSearch(task, model, batches, most), str(most).removeprefix("torch.")
+    size = max(2, min(microbatch, PROBE_EXAMPLES))  # BatchNorm needs two examples
+    if inputs and not inputs.keys() <= {n for batch in batches(size) for n in floats_of(batch)}:
+        size = PROBE_EXAMPLES  # a list has a tensor for each example, and each one must be tried
+    trial = CastingSearch(task, model, batches, most, size)
+    name = str(most).removeprefix("torch.")
     kept = trial.largest_working_subset([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
     cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
@@ -101,9 +112,10 @@ class CastingSearch:
     """Finds the tensors that can keep their dtype, by casting different subsets and checking that the task runs."""
 
     def __init__(
-        self, task: Task, model: nn.Module, batches: Callable[[], tuple[Any, Any]], dtype: torch.dtype
+        self, task: Task, model: nn.Module, batches: Callable[[int], tuple[Any, Any]], dtype: torch.dtype, size: int
     ) -> None:
         self.task, self.model, self.batches, self.dtype = task, model, batches, dtype
+        self.size = size
         self.device = next(model.parameters()).device
         self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error
 
@@ -133,7 +145,7 @@ class CastingSearch:
         self.left -= 1
         casting = casting_of(str(self.dtype).removeprefix("torch."), kept)
         place = BatchPlacer(self.device, casting)
-        train, held_out = (place(batch, PROBE_EXAMPLES) for batch in self.batches())
+        train, held_out = (place(batch, self.size) for batch in self.batches(self.size))
         numbers = (*self.model.named_parameters(), *self.model.named_buffers())
         cut = {
             f"model.{n}": t.detach().to(dtype_of(casting)).requires_grad_(t.requires_grad)

@@ -6,20 +6,31 @@ its own detached value, for example, is always 1, but its gradient depends on ho
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import math
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
+from weft.patterns.facts import summarize_names
 from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.preflight.loss import PARTS, LoadBatch, discard_buffer_writes, preserve_model_state, spread_indices
+from weft.patterns.preflight.loss import (
+    MAX_PROBE,
+    PARTS,
+    LoadBatch,
+    discard_buffer_writes,
+    preserve_model_state,
+    spread_indices,
+)
+from weft.patterns.preflight.routers import RouterFinder
 from weft.patterns.tolerances import base_tolerance
-from weft.patterns.training.attributes.attribute_state import Location, sampled
+from weft.patterns.training.attributes.attribute_state import Location
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.precision import full_precision, without_compilation
@@ -27,66 +38,108 @@ from weft.patterns.training.rng_state import random_state
 from weft.patterns.training.rounding import rounding_tolerance
 from weft.task import Task, count_examples
 
+Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
+
 TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
 ROUNDING = base_tolerance("preflight", "float32")
+CONCENTRATION = 5  # how many times larger a router's relative difference must be than that of the other parameters
+MAX_UNSKETCHED = 1 << 16  # elements
+SKETCH_ROWS = 16
 #: These modules stay in eval mode, because they are random or use batch statistics. The plan covers them separately.
 KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
 
+class Mismatch(NamedTuple):
+    """How the gradient of a batch differs from the mean of its parts' gradients."""
+
+    overall: bool
+    routers: list[str]  # the router weights in which the difference is concentrated
+
+
 @full_precision()
 def gradient_averaging_warning(
-    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location]
+    task: Task,
+    model: nn.Module,
+    batch: LoadBatch,
+    examples: int,
+    changed: Sequence[Location],
+    microbatch: int = MAX_PROBE,
+    about_loss: str = "",
 ) -> str:
     """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
 
-    Return "" if they do, or if the test is inconclusive. ``changed`` lists the attributes that a training step writes
-    to.
+    Args:
+        changed: The attributes that a training step writes to.
+        microbatch: The largest batch to use. The test needs at least two examples.
+        about_loss: The result of ``loss_weighting_warning``. It is always part of the returned warning.
     """
-    first, second = PARTS[:2]
-    if examples < first + second:
-        return ""
-    chosen = np.random.default_rng(0).permutation(spread_indices(examples, first + second))
+    most = sum(PARTS[:2])
+    if examples < most:
+        return about_loss
+    size = max(2, min(microbatch, most))
+    chosen = np.random.default_rng(0).permutation(spread_indices(examples, most))[:size]
+    first = min(PARTS[0], size // 2)
     parts = chosen[:first], chosen[first:], chosen
-    try:
-        with preserve_model_state(model), without_compilation():
-            results = (gradients_average(task, model, batch, parts, changed, training) for training in (True, False))
-            if next((each for each in results if each is not None), True):
-                return ""
-    except Exception:  # the task need not support this probe
-        return ""
+    found = None
+    with suppress(Exception), preserve_model_state(model), without_compilation():  # the task need not support the probe
+        found = compare_gradients(task, model, batch, parts, changed, training=True)
+        found = found or compare_gradients(task, model, batch, parts, changed, training=False)
+    name = type(task).__name__
+    if found and found.routers:
+        return (
+            f"The gradients of the router weights {summarize_names(found.routers)} depend on which examples are "
+            f"together in a batch. This happens when {name}.loss includes the auxiliary load-balancing loss of a "
+            "mixture of experts. Each worker and micro-batch balances only its own tokens, so the result depends on "
+            "the number of workers and micro-batches. Larger micro-batches reduce the difference. To match a single "
+            f"process, turn off the auxiliary loss, or use --workers 1 without micro-batches. {about_loss}"
+        ).rstrip()
+    if about_loss or not (found and found.overall):
+        return about_loss
     return (
-        f"The gradient of {type(task).__name__}.loss on a full batch is not the mean of its parts' gradients. This "
+        f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients. This "
         "happens when the batch changes the weights, class centers or a factor of the loss. Each worker and "
-        "micro-batch uses only its own part, so the result depends on their number. Use --workers 1 without "
+        "micro-batch uses only its own part, so the result depends on their number. If the loss is a mean over tokens "
+        "or pixels, define num_examples(self, batch) to return their count. Otherwise, use --workers 1 without "
         "micro-batches to match a single process."
     )
 
 
-def gradients_average(
+def compare_gradients(
     task: Task,
     model: nn.Module,
     batch: LoadBatch,
     parts: Sequence[Indices],
     changed: Sequence[Location],
     training: bool,
-) -> bool | None:
-    """Return whether the weighted mean of two batches' gradients equals the gradient of their union.
+) -> Mismatch | None:
+    """Compare the weighted mean of two batches' gradients with the gradient of their union.
 
     ``parts`` holds the indices of the two batches and of their union. Return None if the gradient is not deterministic,
     which makes the test inconclusive.
     """
     batches = [batch(part) for part in parts]
-    one, other, both = (gradient(task, model, each, changed, training) for each in batches)
-    norm = float(both.norm())
+    with RouterFinder(model) as candidates:
+        one = gradient(task, model, batches[0], changed, training)
+    other, both = (gradient(task, model, each, changed, training) for each in batches[1:])
+    weight_one, weight_other = (count_examples(task, each) for each in batches[:2])
+    share = weight_one / (weight_one + weight_other)
+    averaged = {n: share * one[n] + (1 - share) * other[n] for n in both}
+
+    def distance(a: Gradient, b: Gradient, names: Collection[str] = both) -> float:
+        """Return the distance in the parameters ``names``, relative to the norm of the union's gradient."""
+        norm = math.hypot(*(float(both[n].norm()) for n in names))
+        return math.hypot(*(float((a[n] - b[n]).norm()) for n in names)) / max(norm, sys.float_info.min)
 
     def difference_of_rerun() -> float:
-        return float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) / norm
+        return distance(gradient(task, model, batch(parts[2]), changed, training), both)
 
-    weight_one, weight_other, _ = (count_examples(task, each) for each in batches)
-    averaged = (weight_one * one + weight_other * other) / (weight_one + weight_other)
-    error = float((both - averaged).norm()) - TOLERANCE * float((one - other).norm())
-    if error <= ROUNDING * norm:
-        return True
+    error = distance(both, averaged) - TOLERANCE * distance(one, other)
+    # Routers are a tiny part of the gradient. Rounding or a wrong weight would affect the other parameters as much.
+    rest = both.keys() - candidates.names
+    threshold = max(TOLERANCE, CONCENTRATION * distance(both, averaged, rest or both))
+    routers = [n for n in both if n in candidates.names and distance(both, averaged, [n]) > threshold]
+    if error <= ROUNDING and not routers:
+        return Mismatch(overall=False, routers=[])
     before = random_state(model.parameters())
     noise = difference_of_rerun()
     if noise > ROUNDING and random_state(model.parameters()) != before:
@@ -94,20 +147,36 @@ def gradients_average(
     rounding = rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight"))
     if noise > rounding:  # nondeterministic kernels stay below this, but a generator of the task's own does not
         return None
-    return error <= rounding * norm
+    return Mismatch(overall=error > rounding, routers=routers)
 
 
-def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:
-    """Return the gradients of the trainable parameters as one flat tensor. Large gradients are subsampled."""
-    params = [p for p in model.parameters() if p.requires_grad]
-    with discard_buffer_writes(model), preserve_gradients(params, changed), evaluating(model, gradients=True):
+def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Gradient:
+    params = {n: p for n, p in model.named_parameters() if p.requires_grad}
+    with (
+        discard_buffer_writes(model),
+        preserve_gradients([*params.values()], changed),
+        evaluating(model, gradients=True),
+    ):
         if training:
             set_modes([(module, not isinstance(module, KEPT_IN_EVAL_MODE)) for module in model.modules()])
-        for p in params:
+        for p in params.values():
             p.grad = None
         task.loss(model, batch).backward()
-        grads = [p.new_zeros(()) if p.grad is None else p.grad.to_dense() for p in params]
-        return torch.cat([sampled(grad).detach().double().flatten().cpu() for grad in grads])
+        return {n: torch.zeros(()) if p.grad is None else sketch(p.grad.to_dense()) for n, p in params.items()}
+
+
+def sketch(tensor: Tensor) -> Tensor:
+    """Return a float64 copy of a small tensor, or a fixed random projection of a large one.
+
+    The projection is linear and roughly preserves norms, so sketches can be averaged and compared like the tensors.
+    """
+    tensor = tensor.detach()
+    if tensor.numel() > MAX_UNSKETCHED and len(tensor) > SKETCH_ROWS:
+        generator = torch.Generator().manual_seed(0)
+        projection = torch.randn(SKETCH_ROWS, len(tensor), generator=generator, device="cpu") / math.sqrt(SKETCH_ROWS)
+        rows = tensor.reshape(len(tensor), -1).float()
+        tensor = projection.to(rows) @ rows
+    return tensor.cpu().double()
 
 
 @contextmanager

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import chain
 from typing import Any
 
@@ -19,9 +18,11 @@ from torch.utils._pytree import tree_flatten
 from torch.utils.data import Subset, TensorDataset
 
 from weft.data.partition import Indices
+from weft.patterns.preflight.mixed_precision import Float32Forward, is_half
 from weft.patterns.training.batches import targets_of
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.precision import full_precision, without_compilation
+from weft.patterns.training.replica import EVAL_BATCH_FACTOR
 from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task, count_examples
@@ -29,12 +30,14 @@ from weft.task import Task, count_examples
 LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples
 
 PARTS = (3, 5, 8)  # part sizes, which differ so that a wrong weight is detected
-FEW = (1, 2, 3)  # part sizes for a very small dataset
+FEW = (1, 2, 3)  # part sizes for a very small dataset or micro-batch
+MAX_PROBE = 64  # no comparison needs a larger batch
 TOLERANCE = 0.01  # the tolerance, relative to the difference between two parts' losses
 ROUNDING_EPS = 100  # the rounding tolerance, in machine epsilons
 MAX_VALUES = 10_000_000  # the most values scanned to find rare examples
-#: Limits on the search for rare examples in a dataset without targets: batch size, total examples and seconds.
-SCAN_BATCH_SIZE, MAX_EXAMPLES, TIME_LIMIT_S = 32, 1024, 0.5
+#: Limits on the search for rare examples in a dataset without targets: batch size and total examples.
+SCAN_BATCH_SIZE, MAX_EXAMPLES = 32, 1024
+SINGLE_EXAMPLE_ERROR = "more than 1 value per channel"  # in the message of batch normalization
 SUM_OF_MEANS = (
     "If the loss adds several means, divide each by the number of examples (reduction='sum', then / len(targets))"
 )
@@ -46,31 +49,57 @@ def spread_indices(examples: int, count: int) -> Indices:
 
 
 @full_precision()
-def loss_weighting_warning(task: Task, model: nn.Module, batch: LoadBatch, examples: int, dataset: Any = None) -> str:
+def loss_weighting_warning(
+    task: Task,
+    model: nn.Module,
+    batch: LoadBatch,
+    examples: int,
+    dataset: Any = None,
+    microbatch: int = MAX_PROBE,
+    autocast: bool = False,
+) -> str:
     """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
 
     Weft averages gradients with these weights, so such a loss trains differently when the batch is split. Return "" if
     the test passes or is inconclusive, for example because the loss is random. If ``dataset`` has targets, they are
-    used to include rare examples in the test.
+    used to include rare examples in the test. The probes save no activations, so they may be as large as the run's
+    validation batches. They need at least three examples.
     """
-    sizes = PARTS if examples >= sum(PARTS) else FEW
-    if examples < sum(sizes):
+    if examples < sum(FEW):
         return ""
+    # 16-bit rounding would hide a wrong weight. A loss that computes gradients itself needs its activations.
+    attempts = [(False, False), (False, True)]
+    if autocast or any(map(is_half, model.parameters())):
+        attempts.insert(0, (True, False))
+    for upcasts, saves in attempts:
+        # Eval mode disables dropout, and makes BatchNorm use its running statistics. The loss need not work in it.
+        with suppress(Exception), preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
+            losses = LossProbe(task, model, batch, upcasts=upcasts, saves_activations=saves)
+            limit = microbatch if saves else EVAL_BATCH_FACTOR * microbatch
+            verdicts = (losses.verdict(*parts) for parts in trial_parts(losses, examples, dataset, limit))
+            return next(filter(None, verdicts), "")
+    return ""
+
+
+def trial_parts(losses: LossProbe, examples: int, dataset: Any, limit: int) -> Iterator[list[Indices]]:
+    """Yield the indices of three batches for each trial. Any two have at most ``max(limit, 3)`` examples together."""
+    sizes = PARTS if examples >= sum(PARTS) else FEW
     chosen = spread_indices(examples, sum(sizes))
     mixed = np.random.default_rng(0).permutation(chosen)
     # Also try the original order, in which the parts of a length-sorted dataset differ most.
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
-    try:
-        # Eval mode disables dropout, and makes BatchNorm use its running statistics.
-        with preserve_model_state(model), evaluating(model, gradients=True), without_compilation():
-            losses = LossProbe(task, model, batch)
-            hints = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)]
-            hints = hints or scan_weight_hints(batch, examples)
-            pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, hints))
-            unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
-            return next(filter(None, (losses.verdict(*each) for each in chain(trials, unlike))), "")
-    except Exception:  # the task's loss need not work in eval mode
-        return ""
+    hints = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)]
+    hints = hints or scan_weight_hints(losses.batch, examples, min(limit, SCAN_BATCH_SIZE))
+    pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, hints))
+    unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
+    fewer, more, _ = PARTS if limit >= sum(PARTS[:2]) else FEW
+    for first, second, third in chain(trials, unlike):
+        yield [first[:fewer], second[:more], third[: max(fewer, limit - more)]]
+
+
+def half_size(microbatch: int, most: int) -> int:
+    """Return the size of each half of a probe batch. It is at least 2, which BatchNorm and a variance need."""
+    return max(2, min(microbatch // 2, most))
 
 
 def rare_and_common(hints: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
@@ -91,20 +120,22 @@ def rare_and_common(hints: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
         yield [np.resize(by_count[:half], PARTS[0]), np.resize(by_count[half:][::-1], PARTS[1])]
 
 
-def scan_weight_hints(batch: LoadBatch, examples: int) -> list[tuple[torch.Tensor, Indices]]:
-    """Collect targets and masks by loading batches for a limited time, for datasets that do not expose them.
+def scan_weight_hints(batch: LoadBatch, examples: int, size: int) -> list[tuple[torch.Tensor, Indices]]:
+    """Collect targets and masks by loading batches of ``size`` examples, for datasets that do not expose them.
 
     Return (tensor, example indices) pairs. See ``weight_hints``.
     """
-    until, found = time.perf_counter() + TIME_LIMIT_S, list[list[torch.Tensor]]()
+    found: list[list[torch.Tensor]] = []
+    num_values = 0
     chosen = spread_indices(examples, min(examples, MAX_EXAMPLES))
-    for indices in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):
+    for indices in np.array_split(chosen, -(-len(chosen) // size)):
         tensors = [t for t in tree_flatten(batch(indices))[0] if isinstance(t, torch.Tensor)]
         of_each = [
             t for t in tensors if t.dim() and len(t) == len(indices) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE
         ]
         found.append([t for t in of_each if is_weight_hint(t)])
-        if time.perf_counter() > until:
+        num_values += sum(t.numel() for t in tensors)
+        if num_values > MAX_VALUES or not found[-1]:
             break
     alike = [parts for parts in zip(*found) if len({part.shape[1:] for part in parts}) == 1]
     return [(torch.cat(parts), chosen) for parts in alike]
@@ -165,13 +196,25 @@ def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
     return discard_writes([at for each in buffers.values() for at in each])
 
 
+def reject_backward(saved: None) -> torch.Tensor:
+    raise RuntimeError("The probe has saved no activations for a backward pass.")
+
+
 class LossProbe:
-    def __init__(self, task: Task, model: nn.Module, batch: LoadBatch) -> None:
+    def __init__(
+        self, task: Task, model: nn.Module, batch: LoadBatch, *, upcasts: bool, saves_activations: bool
+    ) -> None:
         self.task, self.model, self.batch = task, model, batch
         self.largest = 0.0  # the largest absolute loss so far
         self.fits = {torch.bfloat16, torch.float16}  # the dtypes that represent all losses so far exactly
         self.classes = ClassWeights()
         self.model_eps = max(torch.finfo(p.dtype).eps for p in model.parameters() if p.is_floating_point())
+        self.modes: list[AbstractContextManager[Any]] = [self.classes]
+        if upcasts:
+            self.model_eps = torch.finfo(torch.float32).eps
+            self.modes.append(Float32Forward())  # type: ignore[no-untyped-call]
+        if not saves_activations:  # unlike no_grad, this leaves the task on the code path that it trains with
+            self.modes.append(torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, reject_backward))
 
     @property
     def rounding(self) -> float:
@@ -182,7 +225,9 @@ class LossProbe:
     def measure(self, *parts: Indices) -> tuple[float, float]:
         """Return (loss, weight) of a batch that contains all ``parts``."""
         batch = self.batch(np.concatenate(parts))
-        with self.classes:
+        with ExitStack() as stack:
+            for mode in self.modes:
+                stack.enter_context(mode)
             loss = float(self.task.loss(self.model, batch).detach())
         if math.isfinite(loss):
             self.largest = max(self.largest, abs(loss))
@@ -269,6 +314,6 @@ def min_batch_size(task: Task, model: nn.Module, batch: LoadBatch) -> int:
         with preserve_model_state(model), warnings.catch_warnings(action="ignore"):
             task.loss(model, batch(np.arange(1)))
     except Exception as error:  # any other error may never occur in the run
-        if "more than 1 value per channel" in str(error):
+        if SINGLE_EXAMPLE_ERROR in str(error):
             return 2
     return 1

@@ -14,17 +14,17 @@ from torch import nn
 
 from weft.errors import Incompatible
 from weft.patterns.base import Pattern
-from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.patterns.preflight.trial_step import snapshot, written
 from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
 from weft.patterns.training.pictures import has_picture, picture_of
 from weft.patterns.training.precision import full_precision
+from weft.patterns.training.replica import EVAL_BATCH_FACTOR
 from weft.task import Task, goals_of
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
-PROBE_EXAMPLES = 64  # validation examples used by these checks
 
 
 class EvaluationFindings(NamedTuple):
@@ -67,10 +67,12 @@ def check_picture(task: Task, model: nn.Module) -> None:
 
 @full_precision()
 def metrics_warning(
-    task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings
+    task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings, microbatch: int
 ) -> str:
     """Return a warning about a metric that cannot be combined across workers, or ""."""
-    judged = np.arange(min(examples, PROBE_EXAMPLES))
+    if set(found.goals) <= {"loss"} and not found.changed_attributes:
+        return ""
+    judged = np.arange(min(examples, MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
     first, second, _ = parts = [batches(part) for part in (*np.array_split(judged, 2), judged)]
     if found.changed_attributes:
         return stateful_metric_warning(
@@ -131,12 +133,13 @@ def batch_dependent_metric_warning(
     first, second, both = parts
     try:
         with evaluating(model, gradients):
-            cut, whole, again = summary(first, second), summary(both), summary(both)
+            cut = summary(first, second)
+            whole = summary(both)
+            differing = [n for n in whole if n != "loss" and not is_near(cut.get(n, math.nan), whole[n])]
+            again = summary(both) if differing else whole  # a random metric differs anyway
     except Exception:  # the task need not support this probe
         return ""
-    name = next(
-        (n for n in whole if n != "loss" and whole[n] == again[n] and not is_near(cut.get(n, math.nan), whole[n])), ""
-    )
+    name = next((n for n in differing if whole[n] == again[n]), "")
     if not name:
         return ""
     return (

@@ -10,10 +10,12 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from weft.config import Config
 from weft.errors import TaskError
+from weft.patterns.base import Pattern
 from weft.patterns.facts import Casting
 from weft.patterns.preflight.data import Data
-from weft.patterns.preflight.dtypes import PROBE_EXAMPLES, choose
+from weft.patterns.preflight.dtypes import choose
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchCollator
 from weft.patterns.training.running_buffers import saved_buffers
@@ -23,7 +25,12 @@ from weft.task import Task
 
 
 def make_model(
-    task: Task, data: Data, device: torch.device, dtype: str, saved: Mapping[str, Sequence[int]] | None
+    task: Task,
+    data: Data,
+    device: torch.device,
+    pattern: Pattern,
+    config: Config,
+    saved: Mapping[str, Sequence[int]] | None,
 ) -> tuple[nn.Module, Casting, str]:
     """Build and validate the task's model.
 
@@ -40,8 +47,17 @@ def make_model(
     if saved:
         check_same_model({n: torch.empty(tuple(shape), device="meta") for n, shape in saved.items()}, model)
     place_modules(task, model, device)
-    casting, rounded = choose_casting(task, model.to(device), data, dtype)
+    casting, rounded = choose_casting(
+        task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
+    )
     return place_model(model, None, casting), casting, rounded
+
+
+def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:
+    """Return the most examples that a worker passes to the task's loss at once."""
+    workload = pattern.workload
+    microbatches = workload.planned_microbatches(sum(p.nbytes for p in model.parameters()), config)
+    return -(-config.batch // (workload.num_local_batches(config.workers) * microbatches))
 
 
 def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
@@ -89,13 +105,13 @@ def check_lazy(model: nn.Module, name: str) -> None:
             )
 
 
-def choose_casting(task: Task, model: nn.Module, data: Data, asked: str) -> tuple[Casting, str]:
+def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microbatch: int) -> tuple[Casting, str]:
     """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
     train, test = BatchCollator(data.train, task), BatchCollator(data.test, task)
 
-    def batches() -> tuple[Any, Any]:
-        some = np.arange(min(data.num_train or PROBE_EXAMPLES, PROBE_EXAMPLES))
-        first = train.load(some) if data.first is None else train.collate(data.first[:PROBE_EXAMPLES])
-        return first, test.load(np.arange(min(data.num_test, PROBE_EXAMPLES)))
+    def batches(size: int) -> tuple[Any, Any]:
+        some = np.arange(min(data.num_train or size, size))
+        first = train.load(some) if data.first is None else train.collate(data.first[:size])
+        return first, test.load(np.arange(min(data.num_test, size)))
 
-    return choose(task, model, asked, batches)
+    return choose(task, model, asked, batches, microbatch)

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import nn
 
 from weft.config import Config
 from weft.cost import StepCost
 from weft.patterns.facts import Facts
+from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.task import Task
 
 MIN_STEPS = 50  # timing would add noticeably to a shorter run
@@ -23,19 +23,25 @@ LIGHT_REPEATS = 3
 FEW = 2  # examples; BatchNorm cannot take fewer
 
 
+def is_light(facts: Facts, shares: int) -> bool:
+    """Return True if even a global batch, which has ``shares`` local batches, takes negligible memory and time."""
+    return shares * facts.activation_bytes + facts.param_bytes <= LIGHT_BYTES
+
+
 def measure_step_cost(
     task: Task,
     model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    stepper: TrialOptimizer,
     batch_of: Callable[[int], Any],
     facts: Facts,
     config: Config,
     shares: int,
+    microbatch: int,
 ) -> StepCost | None:
     """Estimate the fixed, per-example and optimizer time of a step.
 
-    A small model is timed several times at the local and the global batch size. A large model is timed at the local
-    batch size and on two examples. Return None if timing is skipped or fails. It is skipped for short, GPU, federated
+    A small model is timed several times at the local and the global batch size. A large model is timed on a
+    micro-batch and on two examples. Return None if timing is skipped or fails. It is skipped for short, GPU, federated
     and in-process runs, and if the batch is not split.
     """
     is_short = config.total_steps(facts.train_examples) < MIN_STEPS
@@ -48,18 +54,22 @@ def measure_step_cost(
     ):
         return None
     local, whole = (min(n, facts.train_examples or n) for n in (-(-config.batch // shares), config.batch))
-    is_light = shares * facts.activation_bytes + facts.param_bytes <= LIGHT_BYTES
-    sizes = [local, whole] * LIGHT_REPEATS if is_light else [local] if local < 2 * FEW else [FEW, local, FEW]
+    if is_light(facts, shares):
+        sizes = [local, whole] * LIGHT_REPEATS
+    elif microbatch < 2 * FEW:
+        sizes = [microbatch]
+    else:
+        sizes = [FEW, microbatch, FEW]
     gradient_s: dict[int, list[float]] = {size: [] for size in sizes}
     optimizer_s = []
     try:
         for size in sizes:
-            optimizer.zero_grad()
+            model.zero_grad()
             begin = time.perf_counter()
             task.loss(model, batch_of(size)).backward()
             computed = time.perf_counter()
-            optimizer.step()
-            optimizer_s.append(time.perf_counter() - computed)
+            stepper.step_again()
+            optimizer_s.append(time.perf_counter() - computed + stepper.parts_s)
             gradient_s[size].append(computed - begin)
     except Exception:  # the task need not accept batch sizes that the run never produces
         return None

@@ -5,13 +5,14 @@ from __future__ import annotations
 import importlib
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple, cast
 
 import msgspec
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from weft.codecs.spec import AUTO
 from weft.config import Config
@@ -27,9 +28,10 @@ from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, m
 from weft.patterns.preflight.data import Data, drop_small_clients, load_data, probe_source
 from weft.patterns.preflight.data_samples import samples_of
 from weft.patterns.preflight.gradient_averaging import gradient_averaging_warning
-from weft.patterns.preflight.loss import loss_weighting_warning, min_batch_size
+from weft.patterns.preflight.loss import MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
 from weft.patterns.preflight.metrics import check_picture, metrics_warning, trial_evaluation
-from weft.patterns.preflight.model import eval_mode_warning, make_model, trainable
+from weft.patterns.preflight.mixed_precision import autocasting
+from weft.patterns.preflight.model import eval_mode_warning, make_model, microbatch_size, trainable
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
     check_schedule,
@@ -40,7 +42,8 @@ from weft.patterns.preflight.optimizer import (
     monitored_metric,
 )
 from weft.patterns.preflight.private_data import carried_data
-from weft.patterns.preflight.step_cost import measure_step_cost
+from weft.patterns.preflight.step_cost import is_light, measure_step_cost
+from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.preflight.written_parameters import parameter_write_warning
@@ -82,19 +85,38 @@ def preflight(
     """
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
+    with ExitStack() as stack:
+        return collect_facts(task, pattern, config, known or {}, per_host, saved_model, shares_gpus, is_checked, stack)
+
+
+def collect_facts(
+    task: Task,
+    pattern: Pattern,
+    config: Config,
+    known: Mapping[str, Index],
+    per_host: int,
+    saved_model: Mapping[str, Sequence[int]] | None,
+    shares_gpus: bool,
+    is_checked: bool,
+    stack: ExitStack,
+) -> Facts:
+    """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
     name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
     device = torch.device("cpu") if pattern.capabilities.splits_model else target  # the model may not fit on one GPU
     assign_device(task, device)
     seed_everything(key_int(config.seed, "data"))
-    data = load_data(task, pattern, config, known or {}, is_spread=bool(config.hosts) or per_host < config.workers)
+    data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
-    model, casting, precision_warning = make_model(task, data, device, config.dtype, saved_model)
+    model, casting, precision_warning = make_model(task, data, device, pattern, config, saved_model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
     before_step = facts_before_step(pattern, task, model, casting, config)
+    autocast = pattern.workload.uses_autocast
+    if autocast:
+        stack.enter_context(autocasting(task, device))
     params = trainable(model, name)
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
@@ -111,15 +133,25 @@ def preflight(
     if min_batch := min_batch_size(task, model, batches) if 1 in data.clients else 0:
         data = drop_small_clients(data, task, config, pattern, min_batch)
     batch_of = partial(representative_batch, task, data, batches, pattern)
-    batch = batch_of(-(-config.batch // workers))
+    local_batch = -(-config.batch // workers)
+    microbatch = microbatch_size(model, pattern, config)
     carries = ""
     if pattern.workload.has_private_data:
         carries = carried_data(task, partial(build_model, device=device, casting=casting), *probe_source(data, batches))
     buffers = BufferWriteDetector(model, name)
     # With a single local batch, the optimizer may read whatever the loss has stored.
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
-    other = None if is_single else partial(batch_of, -(-config.batch // workers), from_end=True)
-    step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
+    stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model)
+    while True:
+        batch = batch_of(microbatch)
+        other = None if is_single else partial(batch_of, microbatch, from_end=True)
+        try:
+            step = trial_step(task, pattern, model, params, stepper, buffers, batch, batches.missing, other)
+            break
+        except ValueError as error:
+            if not (microbatch == 1 < local_batch and SINGLE_EXAMPLE_ERROR in str(error)):
+                raise
+            microbatch = 2  # workers enlarge their micro-batches for BatchNorm too
     test_batches = BatchLoader(data.test, task, device, casting)
     validation_batch = test_batches(np.arange(min(data.num_test, 2)))
     evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
@@ -139,17 +171,19 @@ def preflight(
     ]
     about_loss, source = "", probe_source(data, batches)
     checks = not is_checked or pattern.workload.has_private_data
+    # The privacy guarantee relies on these checks, so a small batch does not weaken them.
+    limit = MAX_PROBE if pattern.workload.has_private_data else microbatch
     # Clients are weighted by num_examples too.
     if checks and (pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None):
-        about_loss = loss_weighting_warning(task, model, *source, data.train)
-        if not (about_loss or step.side_effects.writes_parameter or hooked_parameter(model)):
-            about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes)
+        about_loss = loss_weighting_warning(task, model, *source, data.train, limit, autocast)
+        if not (step.side_effects.writes_parameter or hooked_parameter(model)):
+            about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes, limit, about_loss)
         messages.append(about_loss)
     if checks and not is_single and data.num_test > 1:
-        messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation))
+        messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation, limit))
     if workers > 1:
-        messages.append(batch_state_warning(task, model, *source, step.changed_attributes))
-        messages.append(buffer_averaging_warning(task, model, *source, running))
+        messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
+        messages.append(buffer_averaging_warning(task, model, *source, running, limit))
     min_batch = min_batch or min_batch_size(task, model, source[0])
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
@@ -163,19 +197,6 @@ def preflight(
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
     writes = step.side_effects.writes_parameter or evaluation.writes
-    tried = TriedTask(
-        task,
-        config,
-        model,
-        optimizer,
-        schedule,
-        batch_of,
-        source[0],
-        validation_batch,
-        beside,
-        bool(step.sparse),
-        writes,
-    )
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)
@@ -191,7 +212,7 @@ def preflight(
         owned=data.owned,
         least_examples=min_batch,
         samples=samples,
-        activation_bytes=step.activation_bytes,
+        activation_bytes=step.activation_bytes * local_batch // microbatch,
         unsaved=step.unsaved,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
@@ -212,9 +233,7 @@ def preflight(
         ),
         optimizer=OptimizerFacts(
             name=type(optimizer).__name__,
-            state_bytes=sum(
-                t.numel() * t.itemsize for s in optimizer.state.values() for t in s.values() if isinstance(t, Tensor)
-            ),
+            state_bytes=stepper.state_bytes,
             is_elementwise=type(optimizer) in ELEMENTWISE,
             has_momentum=has_momentum(optimizer),
             momentum=None if isinstance(momentum, str) else momentum,
@@ -227,10 +246,28 @@ def preflight(
         ),
         **before_step,
     )
+    if microbatch < local_batch and is_light(facts, workers) and not pattern.workload.accumulates:
+        # A pipeline is compared with unsplit batches, and a small model's time does not scale with its examples.
+        microbatch = local_batch
+        batch = batch_of(local_batch)
     if pattern.preflight:
+        tried = TriedTask(
+            task=task,
+            config=config,
+            model=model,
+            optimizer=optimizer,
+            schedule=schedule,
+            batch=batch_of,
+            load=source[0],
+            held_out=validation_batch,
+            beside=beside,
+            has_sparse_gradients=bool(step.sparse),
+            writes=writes,
+            microbatch=microbatch,
+        )
         facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
     if pattern.workload.has_microbatches(facts):
-        if text := microbatch_buffer_warning(task, model, *source, running):
+        if text := microbatch_buffer_warning(task, model, *source, running, limit):
             facts.warnings.append(text)
         if step.repeated_writes:
             facts.warnings.append(
@@ -248,10 +285,10 @@ def preflight(
     if unsettled:
         raise Incompatible(unsettled)
     if pattern.capabilities.splits_model or getattr(pattern, "compress", None) == AUTO:
-        seconds = step_seconds(task, model, batch, optimizer)
+        seconds = step_seconds(task, model, batch, stepper, local_batch / microbatch)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
     if data.first is None:  # the time to read a stream cannot be measured here
-        step_cost = measure_step_cost(task, model, optimizer, batch_of, facts, config, workers)
+        step_cost = measure_step_cost(task, model, stepper, batch_of, facts, config, workers, microbatch)
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
     if (
         step.side_effects.changes_parameter
@@ -277,7 +314,7 @@ def facts_before_step(
     return {} if learn is None else dict(learn(pattern, task, model, casting, config))
 
 
-MAX_BATCHES = 100  # batches
+MAX_BATCHES = 100  # local batches
 
 
 def representative_batch(
@@ -291,7 +328,7 @@ def representative_batch(
     num = min(available, examples)
     stride = 1 if pattern.workload.num_clients is None else available // num  # for clients, sample across the dataset
     starts = range(0, available - (num - 1) * stride, num)
-    for start in (starts[::-1] if from_end else starts)[:MAX_BATCHES]:
+    for start in (starts[::-1] if from_end else starts)[: MAX_BATCHES * pattern.workload.accumulation_steps]:
         indices = start + np.arange(num) * stride
         batch = batches(indices) if data.first is None else batches.of([data.first[k] for k in indices])
         if count_examples(task, batch):
@@ -307,17 +344,21 @@ class Seconds(NamedTuple):
 MAX_REPEATS, REPEAT_S = 3, 1.0
 
 
-def step_seconds(task: Task, model: nn.Module, batch: Any, optimizer: torch.optim.Optimizer) -> Seconds:
-    """Time a few training steps and return the timings of the fastest. A warm-up step must have run already."""
+def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimizer, microbatches: float) -> Seconds:
+    """Time a few training steps and return the timings of the fastest. A warm-up step must have run already.
+
+    ``batch`` is computed once per step, and its time is counted ``microbatches`` times.
+    """
     found: list[Seconds] = []
     begin = time.perf_counter()
     while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:
-        optimizer.zero_grad()
+        model.zero_grad()
         marks = [time.perf_counter()]
-        for work in (task.loss(model, batch).backward, optimizer.step):
+        for work in (task.loss(model, batch).backward, stepper.step_again):
             work()
             if torch.cuda.is_initialized():
                 torch.cuda.synchronize()
             marks.append(time.perf_counter())
-        found.append(Seconds(marks[2] - marks[0], marks[2] - marks[1]))
+        optimizer_s = marks[2] - marks[1] + stepper.parts_s
+        found.append(Seconds(microbatches * (marks[1] - marks[0]) + optimizer_s, optimizer_s))
     return min(found)

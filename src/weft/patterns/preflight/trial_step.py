@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from weft.comm.collectives import as_bytes
 from weft.errors import Incompatible, TaskError
 from weft.patterns.base import Pattern
 from weft.patterns.facts import SideEffects
@@ -20,6 +22,7 @@ from weft.patterns.preflight.optimizer import (
     unsaved_state_warning,
 )
 from weft.patterns.preflight.step_inputs import StepInputs, check_step_inputs
+from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.attributes.attribute_state import AttributeState, Location
 from weft.patterns.training.batches import check_loss
@@ -52,13 +55,13 @@ def trial_step(
     pattern: Pattern,
     model: nn.Module,
     params: dict[str, nn.Parameter],
-    optimizer: torch.optim.Optimizer,
+    stepper: TrialOptimizer,
     buffers: BufferWriteDetector,
     batch: Any,
     describe_nan: Callable[[Any], str],
     other_batch: Callable[[], Any] | None = None,
 ) -> StepFindings:
-    """Run one update, and return its activation memory and side effects.
+    """Run one update on a micro-batch, and return its activation memory and side effects.
 
     Raise TaskError or Incompatible if the task does something that the run does not support.
 
@@ -67,6 +70,7 @@ def trial_step(
         other_batch: Builds a second batch, like the one that another worker would get in the same step.
     """
     name = type(task).__name__
+    optimizer = stepper.optimizer
     optimizer_name = type(optimizer).__name__
 
     # Record the state that the step may change.
@@ -120,6 +124,7 @@ def trial_step(
         raise TaskError(
             f"{name}.loss does not depend on any parameter of the model it was given. Compute it with that model."
         )
+    sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
 
     # Find what the loss has written to.
     newly_frozen = next((n for n in trained if not params[n].requires_grad), "")
@@ -128,7 +133,10 @@ def trial_step(
     for n, (p, version, pointer) in frozen.items():
         if current.get(n) is not p or p._version != version or p.data_ptr() != pointer:
             written_params.append(n)
-    changed_params = [n for n in written_params if n not in used or not torch.equal(params[n], before[n][1])]
+    changed_params = [n for n in written_params if n not in used or full_checksum(params[n]) != before[n][1]]
+
+    if changed_option:  # StepInputs will repeat the step with the same gradients
+        stepper.in_parts = False
 
     # Run the optimizer step. The standard elementwise optimizers are known to have no side effects.
     step_watcher = None
@@ -138,7 +146,7 @@ def trial_step(
     pointers = {n: p.data_ptr() for n, p in used.items()}
     rng_before = random_state(used.values())
     try:
-        optimizer.step()
+        stepper.first_step()
     except (TypeError, AssertionError, RuntimeError, ValueError) as error:
         if "closure" not in str(error):
             raise
@@ -154,7 +162,6 @@ def trial_step(
     unsaved = unsaved_state_warning(attributes, pattern)
     if pattern.capabilities.splits_model:
         check_state(optimizer)
-    sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
     changed_attributes = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]
     reassigns = describe_moved_parameter(f"Each step of {optimizer_name}", used, pointers)
 
@@ -164,6 +171,7 @@ def trial_step(
         paths = [each.path for each in changed_attributes]
         check_step_inputs(dependency, kind=optimizer_name, changed=paths, pattern=pattern, task=name)
     check_between_steps(optimizer, used, pattern)
+    model.zero_grad()
 
     return StepFindings(
         activation_bytes=saved.total,
@@ -224,18 +232,19 @@ class RejectAutogradGrad(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def snapshot(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, Tensor]]:
-    return {n: (t._version, t.detach().clone()) for n, t in tensors.items()}
+def full_checksum(tensor: Tensor) -> int:
+    return zlib.crc32(as_bytes(tensor.detach().to_dense().cpu().contiguous()))
 
 
-def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, Tensor]]) -> list[str]:
+def snapshot(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, int]]:
+    """Return the version counter and the checksum of each tensor."""
+    return {n: (t._version, full_checksum(t)) for n, t in tensors.items()}
+
+
+def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, int]]) -> list[str]:
     """Return the names of the tensors that were written in place since the snapshot ``before``.
 
     A write that leaves the values unchanged is also detected, unless it went through ``.data``, which bypasses the
     version counter.
     """
-    return [
-        n
-        for n, t in tensors.items()
-        if n in before and not (t._version == before[n][0] and torch.equal(t, before[n][1]))
-    ]
+    return [n for n, t in tensors.items() if n in before and (t._version, full_checksum(t)) != before[n]]

@@ -28,3 +28,4 @@ class TriedTask(NamedTuple):
     beside: int  # the number of other workers that will compute on this host at the same time
     has_sparse_gradients: bool
     writes: str  # describes a write to a parameter by the task, or is empty
+    microbatch: int  # the batch size for measurements, which are then scaled to a local batch

@@ -40,6 +40,11 @@ def use_full_precision() -> None:
         assign(value)
 
 
+def is_full_precision() -> bool:
+    """Return True within a ``full_precision`` block."""
+    return bool(_undo)
+
+
 @contextlib.contextmanager
 def full_precision() -> Iterator[None]:
     """Compute in full precision within a block or a decorated function.

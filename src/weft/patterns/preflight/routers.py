@@ -1,0 +1,54 @@
+"""Finds the routers of a mixture of experts by their behavior: the model selects the largest of their outputs."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+SELECTIONS = ("topk", "argmax", "max", "sort", "argsort")
+PRODUCTS = ("MmBackward0", "AddmmBackward0", "BmmBackward0")
+
+
+class RouterFinder(TorchFunctionMode):
+    """A mode that collects, in ``names``, the trainable matrices from whose outputs the largest are selected.
+
+    These are only candidates, because max pooling and a classifier's prediction look the same.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.names: set[str] = set()
+        self._matrices = {id(p): name for name, p in model.named_parameters() if p.dim() == 2}
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", "") in SELECTIONS and args and isinstance(args[0], Tensor):
+            self._add_weight(last_product(args[0]))
+        return func(*args, **(kwargs or {}))
+
+    def _add_weight(self, product: Any) -> None:
+        if product is None:
+            return
+        node = product.next_functions[-1][0]
+        while node is not None and len(node.next_functions) == 1:  # transposes and casts
+            node = node.next_functions[0][0]
+        key = id(getattr(node, "variable", None))
+        if key in self._matrices:
+            self.names.add(self._matrices[key])
+
+
+def last_product(scores: Tensor) -> Any:
+    """Return the autograd node of the matrix product that is closest to ``scores``, or None."""
+    queue = deque([scores.grad_fn])
+    seen = set()
+    while queue:
+        node = queue.popleft()
+        if node is None or node in seen:
+            continue
+        if node.name() in PRODUCTS:
+            return node
+        seen.add(node)
+        queue.extend(source for source, _ in node.next_functions)
+    return None
