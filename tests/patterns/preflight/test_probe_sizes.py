@@ -106,7 +106,8 @@ def test_a_slow_machine_skips_no_check(monkeypatch):
 
 
 class LanguageModel(weft.Task):
-    def __init__(self, kind: str, dtype: str, aux: bool = False, masked: bool = False):
+    def __init__(self, kind: str, dtype: str, aux: bool = False, masked: bool = False, top: int = 2):
+        self.top = top
         self.kind, self.dtype, self.aux, self.masked = kind, dtype, aux, masked
 
     def model(self):
@@ -114,7 +115,7 @@ class LanguageModel(weft.Task):
         config = transformers.AutoConfig.for_model(
             self.kind, vocab_size=256, hidden_size=64, intermediate_size=128, num_hidden_layers=2,
             num_attention_heads=4, num_key_value_heads=2, num_local_experts=4, output_router_logits=self.aux,
-            router_aux_loss_coef=0.02,
+            router_aux_loss_coef=0.02, num_experts_per_tok=self.top,
         )  # fmt: skip
         return transformers.AutoModelForCausalLM.from_config(config).to(getattr(torch, self.dtype)).train()
 
@@ -136,7 +137,7 @@ class LanguageModel(weft.Task):
     ("options", "expected"),
     [
         ({"kind": "mixtral", "aux": True}, "router weights model.layers.*.mlp.gate.weight depend"),
-        ({"kind": "mixtral"}, ""),
+        ({"kind": "mixtral", "top": 1}, ""),
         ({"kind": "llama", "masked": True}, "is a mean, but not over examples"),
         ({"kind": "llama"}, ""),
     ],

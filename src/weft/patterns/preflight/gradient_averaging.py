@@ -125,10 +125,12 @@ def compare_gradients(
     share = weight_one / (weight_one + weight_other)
     averaged = {n: share * one[n] + (1 - share) * other[n] for n in both}
 
+    def norm(names: Collection[str]) -> float:
+        return math.hypot(*(float(both[n].norm()) for n in names))
+
     def distance(a: Gradient, b: Gradient, names: Collection[str] = both) -> float:
         """Return the distance in the parameters ``names``, relative to the norm of the union's gradient."""
-        norm = math.hypot(*(float(both[n].norm()) for n in names))
-        return math.hypot(*(float((a[n] - b[n]).norm()) for n in names)) / max(norm, sys.float_info.min)
+        return math.hypot(*(float((a[n] - b[n]).norm()) for n in names)) / max(norm(names), sys.float_info.min)
 
     def difference_of_rerun() -> float:
         return distance(gradient(task, model, batch(parts[2]), changed, training), both)
@@ -136,8 +138,10 @@ def compare_gradients(
     error = distance(both, averaged) - TOLERANCE * distance(one, other)
     # Routers are a tiny part of the gradient. Rounding or a wrong weight would affect the other parameters as much.
     rest = both.keys() - candidates.names
-    threshold = max(TOLERANCE, CONCENTRATION * distance(both, averaged, rest or both))
+    threshold = CONCENTRATION * max(ROUNDING, distance(both, averaged, rest or both))
     routers = [n for n in both if n in candidates.names and distance(both, averaged, [n]) > threshold]
+    # A router that normalizes the score of a single expert has no gradient except for rounding errors.
+    routers = [n for n in routers if norm([n]) > ROUNDING * norm(both)]
     if error <= ROUNDING and not routers:
         return Mismatch(overall=False, routers=[])
     before = random_state(model.parameters())
@@ -147,6 +151,7 @@ def compare_gradients(
     rounding = rounding_tolerance(difference_of_rerun, partial(base_tolerance, "preflight"))
     if noise > rounding:  # nondeterministic kernels stay below this, but a generator of the task's own does not
         return None
+    routers = [n for n in routers if distance(both, averaged, [n]) > rounding]
     return Mismatch(overall=error > rounding, routers=routers)
 
 

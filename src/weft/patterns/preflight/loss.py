@@ -299,7 +299,7 @@ class LossProbe:
         """
         c, _ = self.measure(third)
         with_second, with_first = self.measure(second, third)[0], self.measure(first, third)[0]
-        if min(abs(b - c), abs(a - c)) <= self.rounding / TOLERANCE:
+        if min(abs(b - c), abs(a - c)) <= self.rounding:
             return False
         of_second, of_first = (with_second - c) / (b - c), (with_first - c) / (a - c)
         if not (0 < of_second < 1 and 0 < of_first < 1):

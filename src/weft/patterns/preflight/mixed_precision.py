@@ -19,15 +19,16 @@ FORWARD_METHODS = ("loss", "evaluate")
 
 
 @contextmanager
-def autocasting(task: Task, device: torch.device) -> Iterator[None]:
+def autocasting(task: Task, device: torch.device, only_if_needed: bool) -> Iterator[None]:
     """Run the task's forward passes under bfloat16 autocast, but not its backward passes or optimizer steps.
 
     Within ``full_precision``, autocast applies only if the task fails without it, because its rounding hides errors.
+    ``only_if_needed`` extends this to all calls.
     """
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            if is_full_precision():
+            if only_if_needed or is_full_precision():
                 with suppress(Exception):
                     return method(*args, **kwargs)
             with torch.autocast(device.type, torch.bfloat16):

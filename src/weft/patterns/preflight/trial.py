@@ -116,7 +116,8 @@ def collect_facts(
     before_step = facts_before_step(pattern, task, model, casting, config)
     autocast = pattern.workload.uses_autocast
     if autocast:
-        stack.enter_context(autocasting(task, device))
+        # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
+        stack.enter_context(autocasting(task, device, only_if_needed=device != target))
     params = trainable(model, name)
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
