@@ -52,8 +52,8 @@ def learn_facts(handle: ProcessHandle) -> None:
             facts = preflight(task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked)
     except torch.OutOfMemoryError as error:
         raise ConfigError(
-            "The GPU ran out of memory in the preflight, which runs one step of the full model on one local batch. "
-            "Stop other programs on that GPU, or use a smaller --batch, more workers, or a smaller model. "
+            "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "
+            "Stop other programs on that GPU, or use -o accumulate=, a smaller --batch, more workers, or a smaller model. "
             f"torch reports: {error}"
         ) from error
     if facts.device == "cuda":  # what this process has reserved is free again before the workers start

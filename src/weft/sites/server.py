@@ -15,6 +15,7 @@ from weft.job.validation import join_address
 from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
+from weft.patterns.training.huggingface_meta import huggingface_meta
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.privacy.accounting import Mechanism
@@ -177,7 +178,7 @@ class ServedRun:
             if scores.metrics.get(self.ctx.facts.schedule_metric) is not None:  # no site may have answered
                 step_on_scores(federation.schedule, scores)
 
-        at_safe_point = (self._parts, False, dict, self._evaluate, scored)
+        at_safe_point = (self._parts, False, lambda: huggingface_meta(federation.model), self._evaluate, scored)
         stop = self.ctx.stop_requested()
         return SafePoint(federation.round, stop, self.has_ended, report, *at_safe_point, why_ended=self.why_ended)
 

@@ -211,7 +211,8 @@ class BackgroundSaver(contextlib.ExitStack):
         """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""
         if self.snapshots is None:
             return None
-        with self.snapshots.reading() as snapshot:
+        lock = self.snapshots.disk_lock if root == self.folder.checkpoints else contextlib.nullcontext()
+        with lock, self.snapshots.reading() as snapshot:
             if snapshot is None or self._has_intact(root, snapshot.manifest.step):
                 return None
             return self.snapshots.write(snapshot, root)

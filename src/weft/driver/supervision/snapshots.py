@@ -62,6 +62,7 @@ class Snapshots:
 
     Attributes:
         is_restarting: Whether workers are about to load their state, so that no background copy should start.
+        disk_lock: Held while a snapshot is written to the run folder, so that no second thread writes it too.
     """
 
     def __init__(self, session: AgentSession, folder: RunFolder, config: Config, in_memory: bool) -> None:
@@ -69,6 +70,7 @@ class Snapshots:
         self.folder = folder
         self.config = config
         self.is_restarting = False
+        self.disk_lock = threading.Lock()
         self._spill_folder = "" if in_memory else str(folder.path.absolute())
         self._complete: list[Snapshot] = []  # oldest first
         self._pending: Snapshot | None = None
@@ -167,6 +169,8 @@ class Snapshots:
 
     def _commit(self, sequence: int, manifest: bytes, spare: list[int], is_required: bool, to_disk: bool) -> Any:
         with contextlib.ExitStack() as stack:
+            if to_disk:
+                stack.enter_context(self.disk_lock)
             with self._lock:
                 snapshot = self._current(sequence)
                 snapshot.manifest = msgspec.json.decode(manifest, type=Manifest)
