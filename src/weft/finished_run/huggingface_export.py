@@ -39,7 +39,7 @@ def described_models(found: Checkpoint) -> list[Pretrained]:
     if not models:
         raise Incompatible(
             f"The checkpoint {found.path} does not describe a transformers or peft model. Either the run has none, or "
-            f"the checkpoint comes from `weft serve` or an earlier version of Weft. {WITHOUT_EXPORT}"
+            f"the checkpoint comes from an earlier version of Weft. {WITHOUT_EXPORT}"
         )
     for model in models:
         if model.error:

@@ -53,8 +53,8 @@ def learn_facts(handle: ProcessHandle) -> None:
     except torch.OutOfMemoryError as error:
         raise ConfigError(
             "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "
-            "Stop other programs on that GPU, or use -o accumulate=, a smaller --batch, more workers, or a smaller model. "
-            f"torch reports: {error}"
+            "Stop other programs on that GPU, or use -o accumulate=, a smaller --batch, more workers, or a smaller "
+            f"model. torch reports: {error}"
         ) from error
     if facts.device == "cuda":  # what this process has reserved is free again before the workers start
         facts = msgspec.structs.replace(
