@@ -34,6 +34,19 @@ def with_its_own_generator() -> nn.Module:
     return model
 
 
+def with_default_dtype() -> nn.Module:
+    previous = torch.get_default_dtype()
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        return nn.ParameterList([torch.ones(300, 300)])
+    finally:
+        torch.set_default_dtype(previous)
+
+
+def unseeded() -> nn.Module:
+    return nn.ParameterList([torch.full((300, 300), np.random.default_rng().random())])
+
+
 def looks() -> nn.Module:
     model = nn.Linear(300, 300)
     model.scale = float(model.weight.detach().std())  # type: ignore[assignment]
@@ -77,6 +90,9 @@ def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
         lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(256, 4, 512, batch_first=True), 2),
         lambda: nn.utils.parametrizations.weight_norm(nn.Linear(300, 300)),
         then_changed,
+        orthogonal,
+        with_default_dtype,
+        lambda: nn.Linear(300, 300, device="meta").to_empty(device="cpu").apply(nn.Linear.reset_parameters),
         with_its_own_generator,
     ],
 )
@@ -115,8 +131,8 @@ def test_tied_parameters_stay_one() -> None:
     ("make", "says"),
     [
         (looks, "_local_scalar_dense"),
+        (unseeded, "different values"),
         (from_numpy, "outside PyTorch"),
-        (orthogonal, "orthogonal_"),
         (lambda: nn.LSTM(256, 256), "weakref"),
         (shares_memory, "share storage"),
         (keeps_a_mask, "besides the model's parameters"),

@@ -13,6 +13,8 @@ from weft.patterns.model_parallel.forecast.replica_compression import compressio
 from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 
+LARGE_BYTES = 64 << 10  # deferred initialization creates smaller tensors immediately
+
 
 def notes(split: ModelSplit) -> list[str]:
     return [
@@ -24,15 +26,6 @@ def notes(split: ModelSplit) -> list[str]:
         *_compression(split),
         *_running_buffers(split),
     ]
-
-
-def why_not_deferred(split: ModelSplit) -> str:
-    """Return the reason why deferred initialization cannot be used, or an empty string if it can."""
-    return (
-        "pipeline stages are separated after initialization"
-        if split.layout.pipeline > 1
-        else split.facts.sharding.why_not_deferred
-    )
 
 
 def _preflight(split: ModelSplit) -> Iterator[str]:
@@ -109,10 +102,17 @@ def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
 def _initialization(split: ModelSplit) -> Iterator[str]:
     if split.layout.world == split.layout.data:
         return
-    if why := why_not_deferred(split):
+    sharding = split.facts.sharding
+    if why := sharding.why_not_deferred:
         where = "" if split.facts.device == "cpu" else " in host memory"
         yield f"Each worker builds the full model{where} before it keeps its part: {why}."
-    elif not split.facts.sharding.is_small:
+        return
+    is_one_block = split.layout.sharded > 1 and not sharding.block_bytes
+    if is_one_block or all(p.nbytes < LARGE_BYTES for p in split.facts.params):
+        return
+    if split.layout.sharded > 1 and not split.reshard_after_forward:
+        yield "The model is initialized block by block, but its blocks stay gathered during each step."
+    else:
         yield "The model is initialized block by block, so no worker ever holds all of it."
 
 

@@ -42,7 +42,9 @@ def drop_unused_parameters(
 ) -> None:
     """Move the parameters that none of this worker's stages use to the meta device."""
     away = [n for n, items in uses.items() if pipeline_rank not in chosen.workers_of(items)]
-    replace_parameters(model, meta_parameters(model, away))
+    # The clones have their own storage, so deferred initialization does not materialize them.
+    clones = {key: nn.Parameter(p.data.clone(), p.requires_grad) for key, p in meta_parameters(model, away).items()}
+    replace_parameters(model, clones)
 
 
 class PipelineExecutor:

@@ -4,24 +4,32 @@ While ``task.model()`` runs, operations on large tensors are recorded. Random op
 that the generator advances as usual, and the generator state before each one is saved. A tensor is materialized by
 replaying the operations that it depends on, so each random operation runs twice. The approach follows torchdistx's
 ``deferred_init``, but preserves the order of random numbers.
+
+Reading a tensor from a safetensors file is one more recorded operation. ``from_pretrained`` therefore runs unchanged,
+with its renamings and conversions, but reads no large tensor.
 """
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map_only
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.pipeline.stage_runner import tensors_of
+from weft.patterns.model_parallel.replica.lazy_safetensors import StoredTensor, lazy_safetensors
 
+CPU = torch.device("cpu")
 META = torch.device("meta")
-LARGE_BYTES = 64 << 10  # smaller tensors are created immediately
+MAX_EAGER_FRACTION = 0.1  # of the parameters' bytes, in large tensors that were not deferred
 
 
 class CannotDefer(Exception):
@@ -39,7 +47,7 @@ class TensorSpec:
     offset: int
 
     def within(self, memory: Mapping[int, torch.UntypedStorage]) -> Tensor:
-        return torch.empty(0, dtype=self.dtype).set_(memory[self.key], self.offset, self.size, self.stride)
+        return torch.empty(0, dtype=self.dtype, device=CPU).set_(memory[self.key], self.offset, self.size, self.stride)
 
 
 class RecordedOp(NamedTuple):
@@ -49,14 +57,53 @@ class RecordedOp(NamedTuple):
     reads: frozenset[int]  # storage keys
     writes: frozenset[int]
     makes: tuple[tuple[int, TensorSpec], ...]  # (output index, spec) of each new tensor
-    generator: torch.Generator | None  # set for random operations
-    began: Tensor | None  # the generator's state before the operation
+    generator: torch.Generator | None = None  # set for random operations
+    began: Tensor | None = None  # the generator's state before the operation
+
+
+class AppearOnCpu(TorchFunctionMode):
+    """A function mode in which deferred tensors report the CPU as their device.
+
+    Libraries take a meta tensor for one without values. For example, peft would neither cast nor load an adapter.
+    """
+
+    PROPERTIES: Mapping[str, object] = {"device": CPU, "is_meta": False, "is_cpu": True}
+
+    def __init__(self, is_deferred: Callable[[Tensor], bool]) -> None:
+        self.is_deferred = is_deferred
+        #: True inside a call in which the meta device can only have been copied from a deferred argument.
+        self.meta_means_cpu = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if not any(map(self.is_deferred, tensors_of((args, kwargs)))):
+            return func(*args, **kwargs)
+        if func.__name__ == "__get__":
+            name = getattr(func.__self__, "__name__", "")
+            if name in self.PROPERTIES:
+                return self.PROPERTIES[name]
+        self.meta_means_cpu = not any(is_device(value, META) for value in tree_leaves((args, kwargs)))
+
+        # A move to the CPU must not make a copy, which would break ties.
+        if func is Tensor.cpu:
+            func = Tensor.to
+        if func is Tensor.to:
+            args, kwargs = tree_map(lambda value: META if is_device(value, CPU) else value, (args, kwargs))
+        try:
+            return func(*args, **kwargs)
+        finally:
+            self.meta_means_cpu = False
+
+
+def is_device(value: object, device: torch.device) -> bool:
+    return isinstance(value, str | torch.device) and str(value) == device.type
 
 
 class DeferredInit(TorchDispatchMode):
     """A dispatch mode that creates large tensors on the meta device and records how to compute them.
 
-    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialize``.
+    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialize``. Tensors that the
+    model's code itself puts on the meta device are not deferred: they have no values and consume no random numbers.
     """
 
     def __init__(self) -> None:
@@ -65,42 +112,93 @@ class DeferredInit(TorchDispatchMode):
         self._keys: dict[int, int] = {}  # storage address -> key
         self._given: set[int] = set()
         self._storages: list[torch.UntypedStorage] = []  # kept alive, so that addresses are not reused
+        self._skipped: set[int] = set()
+        self._appearance = AppearOnCpu(self.is_deferred)
+        self._contexts = ExitStack()
+
+    def __enter__(self) -> DeferredInit:
+        self._contexts.enter_context(lazy_safetensors(self._load))
+        self._contexts.enter_context(self._appearance)
+        super().__enter__()  # type: ignore[no-untyped-call]
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]
+        self._contexts.close()
+
+    def is_deferred(self, tensor: Tensor) -> bool:
+        """Return True if ``tensor`` was recorded and has not been materialized."""
+        with torch._C.DisableTorchFunction():
+            return tensor.is_meta and tensor.untyped_storage()._cdata in self._keys
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        inputs = tensors_of((args, kwargs))
-        if not any(t.is_meta for t in inputs):
-            if inputs or "device" not in {a.name for a in func._schema.arguments}:
+        with torch._C.DisableTorchFunction():
+            return self._dispatch(func, args, dict(kwargs or {}))
+
+    def _dispatch(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        if kwargs.get("device") == META:
+            if not self._appearance.meta_means_cpu:
                 return func(*args, **kwargs)
-            asked = torch.device(kwargs.get("device") or "cpu")
-            described = func(*args, **kwargs | {"device": META})
-            if asked.type not in ("cpu", "meta") or (asked != META and described.nbytes < LARGE_BYTES):
-                return func(*args, **kwargs)
-            self._note(func, args, kwargs | {"device": torch.device("cpu")}, described)
-            return described
-        on_meta = tree_map_only(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
-        if "device" in kwargs and torch.device(kwargs["device"] or "cpu") != META:
-            on_meta[1]["device"] = META
-            kwargs = kwargs | {"device": torch.device("cpu")}
+            kwargs["device"] = CPU
+        if not any(map(self.is_deferred, tensors_of((args, kwargs)))):
+            return self._create(func, args, kwargs)
+
+        # Some operations need values now. transformers compares tied weights if a file contains both.
+        written = [t for t, is_written in self._with_writes(func, args, kwargs) if is_written]
+        if func is torch.ops.aten.equal.default or (written and not any(map(self.is_deferred, written))):
+            args, kwargs = tree_map_only(Tensor, self._values, (args, kwargs))
+            return func(*args, **kwargs)
+        if not all(map(self.is_deferred, written)):
+            raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
+
+        meta_args, meta_kwargs = tree_map_only(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
+        if "device" in kwargs:
+            meta_kwargs["device"] = META
+            kwargs["device"] = CPU
         try:
-            result = func(*on_meta[0], **on_meta[1])
+            result = func(*meta_args, **meta_kwargs)
         except (NotImplementedError, RuntimeError) as error:
             raise CannotDefer(f"{func} cannot run on the meta device") from error
-        if any(w and not t.is_meta for t, w in self._with_writes(func, args, kwargs)):
-            raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
         self._note(func, args, kwargs, result)
         return result
 
+    def _create(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Run an operation without deferred inputs, or defer it if it creates a large CPU tensor."""
+        inputs = tensors_of((args, kwargs))
+        device = kwargs.get("device") or (inputs[0].device if inputs else CPU)
+        is_factory = all(t.is_meta for t in inputs) and any(a.name == "device" for a in func._schema.arguments)
+        if is_factory and device.type == "cpu":
+            described = func(*args, **kwargs | {"device": META})
+            if described.nbytes >= LARGE_BYTES:
+                # The default dtype may be different by the time of the replay.
+                self._note(func, args, kwargs | {"device": CPU, "dtype": described.dtype}, described)
+                return described
+        elif func is torch.ops.aten.mm.default and all(t.is_cpu and t.nbytes < LARGE_BYTES for t in inputs):
+            described = func(*(t.to(META) for t in inputs))  # such as a low-rank adapter that is being merged
+            if described.nbytes >= LARGE_BYTES:
+                self._note(func, args, kwargs, described)
+                return described
+        return func(*args, **kwargs)
+
+    def _load(self, stored: StoredTensor) -> Tensor:
+        """Read a small tensor from its file, or record how to read a large one."""
+        with torch._C.DisableTorchFunction(), _disable_current_modes():
+            described = stored.empty("meta")
+            if max(described.nbytes, described.numel() * 4) < LARGE_BYTES:  # a conversion to float32 may follow
+                return stored.read()
+            makes = ((0, self._spec_of(described)),)
+        self.log.append(RecordedOp(stored.read, (), {}, reads=frozenset(), writes=frozenset(), makes=makes))
+        return described
+
     def _note(self, func: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
-        reads = {self._known(t) for t in tensors_of((args, kwargs)) if t.is_meta}
+        reads = {self._key(t) for t in tensors_of((args, kwargs)) if self.is_deferred(t)}
         before = len(self._storages)
         writes = {self._key(t) for t, written in self._with_writes(func, args, kwargs) if written}
         results = tensors_of(result)
         makes = tuple((k, self._spec_of(t)) for k, t in enumerate(results) if self._key(t) >= before)
         if not (makes or writes):
             return  # a view
-        kept = tree_map_only(Tensor, lambda t: self._spec_of(t) if t.is_meta else self._small(t), (args, kwargs))
-        kept[1].update({"device": torch.device("cpu")} if kept[1].get("device") == META else {})
+        kept = tree_map_only(Tensor, self._recorded_input, (args, kwargs))
         generator, began = None, None
         if torch.Tag.nondeterministic_seeded in func.tags:
             generator = kwargs.get("generator") or torch.default_generator
@@ -117,15 +215,12 @@ class DeferredInit(TorchDispatchMode):
             written = argument.alias_info is not None and argument.alias_info.is_write
             yield from ((t, written) for t in tensors_of(value))
 
-    def _small(self, tensor: Tensor) -> Tensor:
-        if tensor.nbytes >= LARGE_BYTES:
+    def _recorded_input(self, tensor: Tensor) -> Tensor | TensorSpec:
+        if self.is_deferred(tensor):
+            return self._spec_of(tensor)
+        if tensor.nbytes >= LARGE_BYTES and not tensor.is_meta:
             raise CannotDefer("a large tensor is created outside PyTorch")
         return tensor.clone()
-
-    def _known(self, tensor: Tensor) -> int:
-        if tensor.untyped_storage()._cdata not in self._keys:
-            raise CannotDefer("a tensor was already on the meta device")
-        return self._key(tensor)
 
     def _key(self, tensor: Tensor) -> int:
         storage = tensor.untyped_storage()
@@ -137,14 +232,18 @@ class DeferredInit(TorchDispatchMode):
     def _spec_of(self, t: Tensor) -> TensorSpec:
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
+    def skip_values(self, tensors: Iterable[Tensor]) -> None:
+        """Leave ``tensors`` uninitialized when they are materialized, because they will be overwritten."""
+        self._skipped.update(self._key(t) for t in tensors if self.is_deferred(t))
+
     def materialize(self, tensors: Iterable[Tensor]) -> None:
         """Materialize meta tensors one at a time and in place, so that references to them stay valid."""
         with torch.no_grad():
-            for tensor in {id(t): t for t in tensors if t.is_meta}.values():
+            for tensor in {id(t): t for t in tensors if self.is_deferred(t)}.values():
                 if (key := self._key(tensor)) in self._given:
                     raise CannotDefer("two of the model's tensors share storage")
                 self._given.add(key)
-                real = self._values(tensor)
+                real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self._values(tensor)
                 own: Tensor = nn.Parameter(real, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else real
                 own.__dict__.update(tensor.__dict__)
                 torch.utils.swap_tensors(tensor, own)
@@ -177,6 +276,8 @@ class DeferredInit(TorchDispatchMode):
 
     def _values(self, tensor: Tensor) -> Tensor:
         """Compute the values that the meta ``tensor`` would have had, and return them as a real tensor."""
+        if not self.is_deferred(tensor):
+            return tensor
         spec = self._spec_of(tensor)
         return spec.within(self._memory(spec.key))
 
@@ -204,17 +305,20 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
         names, mine = dict(all_tensors(other)), dict(all_tensors(model))
         if names.keys() != mine.keys():
             return "the model has different tensors each time it is built"
+        eager_bytes = sum(p.nbytes for p in other.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
+        if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in other.parameters()):
+            return (
+                "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
+                "exists. Load them from safetensors files inside model()"
+            )
         for name, tensor in names.items():
             waited = tensor.is_meta
             deferred.materialize([tensor])
             equal = tensor.dtype == mine[name].dtype and same(tensor, mine[name])
             if waited:
-                tensor.untyped_storage().resize_(0)  # free each tensor before materializing the next
+                tensor.data = tensor.new_empty(0)  # free each tensor before materializing the next
             if not equal:
-                return (
-                    f"{name} gets different values with deferred initialization (as with from_pretrained, or with "
-                    "orthogonal_ and trunc_normal_, which inspect the tensor they fill)"
-                )
+                return f"{name} gets different values with deferred initialization"
         if deferred.is_incomplete():  # torch computes with meta operands in some operations, and returns garbage
             return "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask"
     except Exception as error:

@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from typing import cast
 
 import torch
-from torch import nn
+from msgspec.structs import replace
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
@@ -23,7 +24,7 @@ from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Mismatch
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
+from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
@@ -58,6 +59,14 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
         yield make_mesh(world, position.device, {axis: getattr(layout, axis) for axis in axes})
 
 
+def saved_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the frozen parameters that a checkpoint contains. A model may omit some from its ``state_dict``."""
+    frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
+    if not frozen:
+        return []
+    return [frozen[name] for name in model.state_dict() if name in frozen]
+
+
 class ModelPartitioner:
     """Initializes a model and splits it over the device mesh, so that this worker keeps only its own shards.
 
@@ -77,6 +86,7 @@ class ModelPartitioner:
     ) -> None:
         self.position, self.mesh, self.deferred = position, mesh, deferred
         self.first_names, self.broadcasts = first_names, not resumes
+        self.completed: set[nn.Module] = set()
 
     def partition(
         self, model: nn.Module, blocks: Collection[str], tensor: TensorFacts | None, reshard: bool, log: GatherLog
@@ -88,10 +98,11 @@ class ModelPartitioner:
             tensor: The tensor-parallel plan, or None without tensor parallelism.
             reshard: Whether to free a block's parameters between its forward and backward passes.
         """
+        if self.deferred is not None and not self.broadcasts:
+            # The checkpoint overwrites trainable parameters too, but Task.optimizer may copy their initial values.
+            self.deferred.skip_values(saved_frozen_parameters(model))
         if self.position.chosen is not None:
             self._keep_stages(model, self.position.chosen)
-        if tensor is not None:
-            parallelize_model(model, tensor, self.mesh[TENSOR], self._initialize)
         if self.position.layout.sharded == 1:
             self._complete(model, model, tensor)
             for module in model.modules():
@@ -110,30 +121,57 @@ class ModelPartitioner:
             keep_gathered_during_backward(cast(FSDPModule, model))
 
     def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
-        """Give all workers the same values, and drop other workers' parameters before any of them stays on a GPU."""
+        """Drop other workers' parameters before any of them is materialized or stays on a GPU.
+
+        Tensors that already have values or that several stages hold first get rank 0's values.
+        """
         position = self.position
-        for _, tensor in all_tensors(model) if self.broadcasts else ():
+        for name, tensor in all_tensors(model) if self.broadcasts else ():
+            if tensor.is_meta and isinstance(tensor, nn.Parameter) and len(position.holders(name)) <= 1:
+                continue
+            self._materialize(tensor)
             position.link.broadcast([staged := tensor.detach().to(position.device)])
             tensor.data = staged.to(tensor.device)
-        self.broadcasts = False
         drop_unused_parameters(model, position.uses, chosen, position.pipeline_rank)
+
+    def _materialize(self, tensor: Tensor) -> None:
+        if self.deferred is not None:
+            self.deferred.materialize([tensor])
 
     def _initialize(self, module: nn.Module) -> None:
         """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers' devices."""
-        undistributed = [t for _, t in all_tensors(module) if not isinstance(t, DTensor)]
-        if self.deferred is not None:
-            self.deferred.materialize(undistributed)
-        for tensor in undistributed:
-            if not tensor.is_meta:
-                tensor.data = tensor.data.to(self.position.device)  # in place, so that tied tensors stay tied
-        if self.broadcasts:
-            self.position.link.broadcast([t.detach() for t in undistributed])
+        position = self.position
+        for _, tensor in all_tensors(module):
+            if isinstance(tensor, DTensor):
+                continue
+            was_deferred = tensor.is_meta
+            self._materialize(tensor)
+            if tensor.is_meta:
+                continue  # it belongs to another worker's stage
+            tensor.data = tensor.data.to(position.device)  # in place, so that tied tensors stay tied
+            if self.broadcasts and position.chosen is None:
+                position.link.broadcast([tensor.detach()])
+            elif self.broadcasts and was_deferred:
+                for axis in (DATA, SHARDED, TENSOR):  # together, these reach all workers of the stage
+                    position.link_on(axis).broadcast([tensor.detach()])
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:
-        """Initialize the tensors of the submodule ``part`` that tensor parallelism did not split.
+        """Initialize the submodule ``part`` and apply tensor parallelism to it, except for parts completed earlier.
 
         Parameters that are used together with sharded activations (``tensor.within``) become replicated DTensors.
         """
+        if tensor is None:
+            self._initialize(part)
+            return
+        modules = set(part.modules()) - self.completed
+        self.completed |= modules
+        names = {name for name, module in model.named_modules() if module in modules}
+        plan = replace(
+            tensor,
+            styles={name: style for name, style in tensor.styles.items() if name in names},
+            entered=[name for name in tensor.entered if name in names],
+            joined=[name for name in tensor.joined if name in names],
+        )
+        parallelize_model(model, plan, self.mesh[TENSOR], self._initialize)
         self._initialize(part)
-        if tensor is not None:
-            replicate_parameters(model, part, tensor.within, self.first_names, self.mesh[TENSOR])
+        replicate_parameters(model, part, tensor.within, self.first_names, self.mesh[TENSOR])

@@ -20,7 +20,6 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.forecast.plan_notes import why_not_deferred
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
@@ -93,7 +92,7 @@ class SplitReplica(Replica):
         position = self.mesh_position
 
         # Defer the initialization if possible, so that no worker ever holds the full model.
-        with nullcontext() if why_not_deferred(self.split) else DeferredInit() as deferred:
+        with nullcontext() if ctx.facts.sharding.why_not_deferred else DeferredInit() as deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
         self.first_names = first_names(model)
 
