@@ -64,7 +64,8 @@ class SplitReplica(Replica):
         #: long-lived allocations.
         self.should_retain_memory = self.layout.sharded == self.layout.tensor == 1
         threshold_mib = 1 if self.should_retain_memory else 4
-        release_large_blocks(threshold_mib << 20)
+        self.release_bytes = threshold_mib << 20
+        release_large_blocks(self.release_bytes)
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error:
@@ -109,6 +110,7 @@ class SplitReplica(Replica):
         blocks = {}
         if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
             blocks = find_blocks(self.task, model)
+        release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
         with keeping_attributes(model):
             partitioner.partition(
                 model,
@@ -117,6 +119,7 @@ class SplitReplica(Replica):
                 reshard=self.split.reshard_after_forward,
                 log=self.gather_log,
             )
+        release_large_blocks(self.release_bytes)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
         return model
