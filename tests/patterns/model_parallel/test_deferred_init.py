@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from tests.support.reference import Regression, distance, train_reference
+from tests.support.split import STEPS, train
 from torch import nn
 
+from weft import Mesh
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, why_not
 from weft.tasks.codelm import CodeLM
 
@@ -142,3 +146,29 @@ def test_what_cannot_be_late_is_found_out(make: Callable[[], nn.Module], says: s
     truth, _ = made(make)
     torch.manual_seed(1)
     assert says in why_not(make, truth)
+
+
+class LargeBlocks(Regression):
+    def model(self) -> nn.Module:
+        blocks = [nn.Sequential(nn.Linear(128, 128), nn.Tanh(), nn.Linear(128, 128)) for _ in range(2)]
+        return nn.Sequential(nn.Linear(6, 128), *map(Residual, blocks), nn.Linear(128, 1))
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=1e-3)
+
+
+class Residual(nn.Module):
+    def __init__(self, inner: nn.Module) -> None:
+        super().__init__()
+        self.inner = inner
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.inner(x)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("axis", ["data", "tensor"])
+def test_deferred_stages_on_a_mesh_train_like_one_process(tmp_path: Path, axis: str) -> None:
+    trained = train(tmp_path, LargeBlocks(), Mesh(pipeline=2, schedule="1f1b", **{axis: 2}), 4)
+    assert "no worker ever holds all of it" in (tmp_path / "plan.json").read_text()
+    assert distance(trained, train_reference(LargeBlocks(), steps=STEPS, batch=24, run_seed=3)) <= 1e-9
