@@ -20,7 +20,6 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.forecast.plan_notes import why_not_deferred
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
@@ -66,7 +65,8 @@ class SplitReplica(Replica):
         #: long-lived allocations.
         self.should_retain_memory = self.layout.sharded == self.layout.tensor == 1
         threshold_mib = 1 if self.should_retain_memory else 4
-        release_large_blocks(threshold_mib << 20)
+        self.release_bytes = threshold_mib << 20
+        release_large_blocks(self.release_bytes)
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
         with ExitStack() as on_error:
@@ -94,7 +94,7 @@ class SplitReplica(Replica):
         position = self.mesh_position
 
         # Defer the initialization if possible, so that no worker ever holds the full model.
-        with nullcontext() if why_not_deferred(self.split) else DeferredInit() as deferred:
+        with nullcontext() if ctx.facts.sharding.why_not_deferred else DeferredInit() as deferred:
             model = place_model(self.task.model(), None, ctx.facts.casting)
         self.first_names = first_names(model)
 
@@ -111,6 +111,7 @@ class SplitReplica(Replica):
         blocks = {}
         if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
             blocks = find_blocks(self.task, model)
+        release_large_blocks(128 << 10)  # or the freed full tensors would leave holes between the shards in the heap
         with keeping_attributes(model):
             partitioner.partition(
                 model,
@@ -119,6 +120,7 @@ class SplitReplica(Replica):
                 reshard=self.split.reshard_after_forward,
                 log=self.gather_log,
             )
+        release_large_blocks(self.release_bytes)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
         return model
