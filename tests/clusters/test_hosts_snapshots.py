@@ -30,6 +30,11 @@ def is_quiet(host):
     return network_bytes(host) - before < 50_000
 
 
+def early_memory(logs):
+    """Return the most private memory that any of the workers had at the start of its second to fifth step."""
+    return max(int(line) for log in logs for line in log.read_text().split()[1:5])
+
+
 def holds_snapshot(pid):
     for fd in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
@@ -50,24 +55,24 @@ def test_a_restart_moves_no_tensor_and_the_second_host_may_be_lost(hosts, patter
     run.train()
     run.wait_until(lambda: run.events("saved"))
 
-    # Kill a worker, and count the bytes between the new workers' data() and their first loss().
+    # Kill a worker, and count the bytes from the construction of the new workers' tasks to their first loss().
     old = [event["pid"] for event in run.events("started")]
     known = set(gates.glob("loss-*"))
-    (gates / "data").touch()
+    (gates / "init").touch()
     (gates / "loss").touch()
     os.kill(old[1], signal.SIGKILL)
     run.wait_until(lambda: run.events("restarted") and is_quiet(b))
     before = network_bytes(b)
-    (gates / "data").unlink()
+    (gates / "init").unlink()
     run.wait_until(lambda: len(set(gates.glob("loss-*")) - known) == 2)
     moved = network_bytes(b) - before
-    assert moved < 200_000  # the smallest shard of a weight has 524 kB
+    assert 5_000 < moved < 200_000  # the manifest and the random state; the smallest shard of a weight has 524 kB
     assert not holds_snapshot(run.process.pid)
     (gates / "loss").unlink()
 
     run.train()
-    first = max(int(line) for pid in old for line in (gates / f"loss-{pid}").read_text().split())
-    second = max(int(path.read_text().split()[-1]) for path in set(gates.glob("loss-*")) - known)
+    first = early_memory(gates / f"loss-{pid}" for pid in old)
+    second = early_memory(set(gates.glob("loss-*")) - known)
     assert second < 1.1 * first
 
     b.destroy()

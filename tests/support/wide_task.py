@@ -22,7 +22,7 @@ class Block(nn.Module):
 
 
 class Wide(weft.Task):
-    """``data`` and ``loss`` log their process's memory in the folder ``gates``, and wait while a file has their name."""
+    """The constructor and ``loss`` log their process's memory in the folder ``gates``, and wait while a file has their name."""
 
     defaults = weft.Defaults(batch=4, steps=4, epochs=None)
 
@@ -30,6 +30,7 @@ class Wide(weft.Task):
         self.width = width
         self.gates = gates
         self.frozen = frozen
+        self.gate("init")
 
     def gate(self, name):
         if self.gates:
@@ -47,7 +48,6 @@ class Wide(weft.Task):
         return model
 
     def data(self):
-        self.gate("data")
         rows = list(torch.randn(4, self.width, generator=torch.Generator().manual_seed(1)))
         return rows, rows
 
