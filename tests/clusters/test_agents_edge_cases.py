@@ -60,15 +60,15 @@ def test_a_duplicate_of_the_run_folder_does_not_count_as_shared(tmp_path, monkey
     folder = RunFolder.create(tmp_path / "run")
     folder.write(ORIGIN, Origin(id="same"))
     with folder.locked():
-        assert KeptCopy.unless_shared(str(folder.path), "same", in_memory=True) is None
-    with KeptCopy.unless_shared(str(folder.path), "same", in_memory=True) as copy:
+        assert KeptCopy.unless_shared(str(folder.path), "same") is None
+    with KeptCopy.unless_shared(str(folder.path), "same") as copy:
         assert copy.folder.path.is_relative_to(tmp_path / "state")
 
 
 def test_the_settings_of_a_copy_are_valid_on_one_host(tmp_path):
     config = Config(task=TaskRef(name="t"), pattern="ps", workers=2, min_workers=2, cluster="hosts", hosts="a:1,b:1")
     validation.check(config)
-    with KeptCopy(tmp_path / "state" / "copies" / "run", in_memory=True) as copy:
+    with KeptCopy(tmp_path / "state" / "copies" / "run") as copy:
         copy.write_settings(msgspec.to_builtins(config), {})
         validation.check(copy.folder.config())
 
