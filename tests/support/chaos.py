@@ -403,13 +403,13 @@ def run(
     history = History(steps, [], net.ended, [], [], [], [], net.log, [], [])
     roles = {role.name: role for role in pattern.roles(workers)}
 
-    def save(root: Any, parts: Any, *, step: int, meta: Any, **_: Any) -> Any:
+    def save(root: Any, parts: Any, link: Any, known: Any, *_: Any) -> Any:
         (whole,) = parts.values()
         model = {n: t.clone() for n, t in whole["model"].items() if t.is_floating_point()}
-        history.saves.append((meta["member"], step, model))
+        history.saves.append((known["meta"]["member"], known["step"], model))
         return types.SimpleNamespace(path="", bytes=0)
 
-    monkeypatch.setattr("weft.runtime.checkpointing.checkpoint.save", save)
+    monkeypatch.setattr("weft.runtime.checkpointing.save_jointly", save)
 
     def body(rank: int) -> Callable[[], None]:
         def live() -> None:
@@ -437,8 +437,8 @@ def run(
             )
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
-            job = Job(saving=Saving(save_every), config=config, run_dir="nowhere")
-            safe_points.drive(named, Saver(job, reporter), SoloLink(), Scoreboard())
+            job = Job(saving=Saving(save_every), config=config, facts=facts, run_dir="nowhere")
+            safe_points.drive(named, Saver(job, reporter, rank), SoloLink(), Scoreboard())
 
         return live
 

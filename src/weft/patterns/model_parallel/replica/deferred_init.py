@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.pipeline.stage_runner import tensors_of
-from weft.patterns.model_parallel.replica.lazy_safetensors import StoredTensor, lazy_safetensors
+from weft.patterns.model_parallel.replica.lazy_safetensors import FileTensor, lazy_safetensors
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
@@ -180,7 +180,7 @@ class DeferredInit(TorchDispatchMode):
                 return described
         return func(*args, **kwargs)
 
-    def _load(self, stored: StoredTensor) -> Tensor:
+    def _load(self, stored: FileTensor) -> Tensor:
         """Read a small tensor from its file, or record how to read a large one."""
         with torch._C.DisableTorchFunction(), _disable_current_modes():
             described = stored.empty("meta")

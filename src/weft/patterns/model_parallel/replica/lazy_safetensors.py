@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from weft.errors import TaskError
+from weft.machine.linux import read_into
 from weft.resilience.checkpoint.state import DTYPE_OF
 
 LENGTH_BYTES = 8  # a file starts with the length of its JSON header
@@ -28,7 +29,7 @@ NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"  # makes transformers load in the callin
 
 
 @dataclass(frozen=True)
-class StoredTensor:
+class FileTensor:
     """One tensor of a file, with the interface of the result of ``safe_open(...).get_slice``."""
 
     file: LazyFile
@@ -60,7 +61,7 @@ class LazyFile:
     The file stays open as long as any of its tensors may be read, so the task is free to delete it.
     """
 
-    def __init__(self, path: str, load: Callable[[StoredTensor], Tensor]) -> None:
+    def __init__(self, path: str, load: Callable[[FileTensor], Tensor]) -> None:
         self.path = path
         self.load = load
         self._fd = os.open(path, os.O_RDONLY)
@@ -89,9 +90,9 @@ class LazyFile:
     def metadata(self) -> dict[str, str] | None:
         return self._metadata
 
-    def get_slice(self, name: str) -> StoredTensor:
+    def get_slice(self, name: str) -> FileTensor:
         entry = self._entries[name]
-        return StoredTensor(self, entry["dtype"], entry["shape"], self._data_offset + entry["data_offsets"][0])
+        return FileTensor(self, entry["dtype"], entry["shape"], self._data_offset + entry["data_offsets"][0])
 
     def get_tensor(self, name: str) -> Tensor:
         return self.load(self.get_slice(name))
@@ -101,7 +102,7 @@ class LazyFile:
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
         while buffer:  # one call reads at most 2 GB
-            count = os.preadv(self._fd, [buffer], offset)
+            count = read_into(self._fd, buffer, offset)
             if count == 0:
                 raise self._damaged()
             buffer = buffer[count:]
@@ -115,7 +116,7 @@ class LazyFile:
 
 
 @contextmanager
-def lazy_safetensors(load: Callable[[StoredTensor], Tensor]) -> Iterator[None]:
+def lazy_safetensors(load: Callable[[FileTensor], Tensor]) -> Iterator[None]:
     """Make ``safe_open`` return a ``LazyFile`` whenever this thread asks it for PyTorch tensors on the CPU."""
     original: Any = safetensors.safe_open
     thread: int | None = threading.get_ident()
