@@ -97,8 +97,8 @@ class Saved:
 def begin(root: Path, step: int) -> Path:
     """Create the staging directory of a new checkpoint, and remove those that killed writers left behind.
 
-    With several processes, the coordinator calls ``begin`` and shares the path. Each process calls ``write_part`` and
-    sends its Part back, and the coordinator calls ``commit``. Only one checkpoint per root may be in progress.
+    With several processes, the coordinator calls ``begin`` and shares the path. Each process writes its files and
+    sends their entries back, and the coordinator calls ``commit``. Only one checkpoint per root may be in progress.
     """
     with writing(root):
         root.mkdir(parents=True, exist_ok=True)

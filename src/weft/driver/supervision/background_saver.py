@@ -1,4 +1,4 @@
-"""The launcher's side of saving: it has some snapshots written to disk, and keeps the second copy up to date."""
+"""Background saving in the launcher: writes snapshots to disk, and keeps the second copy up to date."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class BackgroundSaver(contextlib.ExitStack):
     """Does the disk work in one thread, so that neither the workers nor the event loop wait for it.
 
     Attributes:
-        snapshots: The catalog of snapshots, or None if the workers are threads, which take none.
+        snapshots: The catalog of snapshots, or None for in-process workers, which take no snapshots.
         failures: The number of failures so far, which shortens the interval between writes.
     """
 

@@ -23,6 +23,7 @@ from torch import Tensor
 from weft.errors import TaskError
 from weft.machine.linux import read_into
 from weft.resilience.checkpoint.state import DTYPE_OF
+from weft.resilience.checkpoint.stored_tensor import bytes_of
 
 LENGTH_BYTES = 8  # a file starts with the length of its JSON header
 NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"  # makes transformers load in the calling thread, the only one that is recorded
@@ -51,7 +52,7 @@ class FileTensor:
 
     def read(self) -> Tensor:
         tensor = self.empty("cpu")
-        self.file.read_into(tensor.view(-1).view(torch.uint8).numpy().data, self.offset)
+        self.file.read_into(bytes_of(tensor), self.offset)
         return tensor
 
 
