@@ -61,7 +61,7 @@ def export(
     force: Annotated[bool, typer.Option("--force", help="Overwrite the output if it exists.")] = False,
     json_: Json = False,
 ) -> None:
-    """Export a run's model to a file that plain PyTorch can load, or to a Hugging Face folder."""
+    """Export a model for plain PyTorch or Hugging Face."""
     RunFolder.open(run_dir)  # fail before the slow torch import
     from weft.finished_run.model_export import export as write
 

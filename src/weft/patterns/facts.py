@@ -203,6 +203,9 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     block_bytes: dict[str, int] = {}  # parameter bytes, by block
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
     why_not_deferred: str = ""  # why a worker must build the full model before it keeps its shard, if it must
+    skipped_blocks: int = 0  # repeated blocks that the preflight did not build (see preflight/abridgement.py)
+    why_not_abridged: str = ""  # the error that made the preflight build them after all
+    was_tried_on_cpu: bool = False  # the preflight did not fit on one GPU
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -228,6 +231,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     casting: Casting = Casting()
+    evaluates_with_state: bool = False  # evaluation changes attributes of the task or the model
     evaluates_with_gradients: bool = False  # the task computes gradients during evaluation
 
     between_hosts: bool = False  # workers communicate over a network

@@ -48,8 +48,7 @@ def learn_facts(handle: ProcessHandle) -> None:
     pattern = pattern_of(config)
     known = known_indexes(job.run_dir)
     try:
-        with explaining_device_errors():
-            facts = preflight(task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked)
+        facts = preflight(task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked)
     except torch.OutOfMemoryError as error:
         raise ConfigError(
             "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "

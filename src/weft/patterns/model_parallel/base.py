@@ -196,7 +196,7 @@ class SplitCosts(CostModel[SplitPattern]):
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
         pattern = self.pattern
-        if not facts.step_s or facts.device != "cpu":  # the preflight timed the model on the CPU
+        if not facts.step_s or facts.device != "cpu":  # the time model covers only CPU cores and links
             return None
         halves = (
             (half.split(facts, config.workers // 2), pattern.name, use) for half, use in pattern._halves(config.workers)

@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from weft.errors import TaskError
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.task import Task
 
 EXAMPLE = """    def blocks(self, model):
@@ -48,7 +49,7 @@ def is_gathered_at_once(task: Task, model: nn.Module, grain_bytes: int) -> bool:
     return (
         type(task).blocks is Task.blocks
         and len({p.dtype for p in params}) == 1
-        and sum(p.nbytes for p in params) < grain_bytes
+        and Abridgement.of(model).param_bytes < grain_bytes
     )
 
 

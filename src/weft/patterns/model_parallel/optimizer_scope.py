@@ -32,7 +32,7 @@ def check_independent_updates(task: Task, model: nn.Module) -> None:
     optimizer = task.optimizer(optimizer_parameters(model))
     if type(optimizer) in ELEMENTWISE and "step" not in vars(optimizer):
         return
-    names = [name for name, p in model.named_parameters() if p.requires_grad]
+    names = [name for name, p in model.named_parameters() if p.requires_grad and p.numel()]
     halves = names[: len(names) // 2], names[len(names) // 2 :]
     if not halves[0]:
         return

@@ -36,7 +36,7 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
         return
     name = ""
     with process_groups(SimulatedPeers(degree)):
-        mesh = init_device_mesh("cpu", (degree,))
+        mesh = init_device_mesh(next(model.parameters()).device.type, (degree,))
         cut = {id(p): first_shard(p.detach(), mesh, degree) for p in optimizer_parameters(model)}
         try:
             with replaced_parameters(model, cut):
@@ -45,9 +45,10 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
             name = type(optimizer).__name__
             for _ in range(STEPS):
                 for part in parts:
-                    part.grad = placed_like(torch.randn(local(part).shape, dtype=part.dtype), part)
+                    if part.numel():  # the parameters of skipped blocks are empty
+                        part.grad = placed_like(torch.randn_like(local(part)), part)
                 optimizer.step()
-        except WeftError:
+        except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # DTensor can raise any exception type
             raise Incompatible(

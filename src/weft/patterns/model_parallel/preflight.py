@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 from functools import partial
 from typing import Any
 
-import torch
 from msgspec.structs import replace
-from torch import nn
 
-from weft.config import Config
-from weft.data.seeding import key_int
 from weft.errors import Incompatible
-from weft.patterns.facts import Casting, Facts, ShardingFacts, TensorFacts
+from weft.patterns.facts import Facts, TensorFacts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
@@ -29,34 +24,16 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatch
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
-from weft.patterns.model_parallel.replica import deferred_init
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
+from weft.patterns.model_parallel.trial_model import SplitModelBuilder
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
-from weft.patterns.training.activation_memory import SavedBytes
-from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
-from weft.task import Task
 
-
-def learn_before_step(
-    pattern: SplitPattern, task: Task, model: nn.Module, casting: Casting, config: Config
-) -> dict[str, Any]:
-    """Check whether the model can be built on the meta device and initialized later with identical values.
-
-    The result is returned as the ``sharding`` entry of a dict. The random generators are left unchanged.
-    """
-    torch_state = torch.get_rng_state()
-    with preserve_host_rng():
-        seed_everything(key_int(config.seed, "init"))
-        # Use a copy of the task, because a task may keep a reference to the last model it created.
-        twin = copy.copy(task)
-        reason = deferred_init.why_not(lambda: place_model(twin.model(), None, casting), model)
-    torch.set_rng_state(torch_state)
-    return {"sharding": ShardingFacts(why_not_deferred=reason)}
+model_builder = SplitModelBuilder
 
 
 def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
@@ -64,7 +41,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, disjoint=layout.sharded * layout.pipeline > 1)
-    block_bytes = {name: sum(p.nbytes for p in block.parameters()) for name, block in blocks.items()}
+    abridgement = Abridgement.of(model)
+    block_bytes = {name: sum(p.nbytes for p in blocks[abridgement.source(name)].parameters()) for name in blocks}
     is_small = layout.sharded > 1 and is_gathered_at_once(task, model, config.grain_bytes)
     sharding = replace(facts.sharding, block_bytes={} if is_small else block_bytes, is_small=is_small)
     learned: dict[str, Any] = {"sharding": sharding}
@@ -97,8 +75,7 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         sizes = facts
         if pattern.workload.uses_autocast and tried.microbatch == share:
             # The number of micro-batches affects the result, so it does not depend on the precision.
-            saved = SavedBytes(model)
-            with full_precision(), saved:
+            with full_precision(), abridgement.saved_bytes() as saved:
                 task.loss(model, batch(share))
             sizes = replace(facts, activation_bytes=saved.total)
         wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)

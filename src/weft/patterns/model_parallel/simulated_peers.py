@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
@@ -15,6 +15,7 @@ class SimulatedPeers(SoloLink):
     def __init__(self, world: int, rank: int = 0) -> None:
         super().__init__()
         self.rank, self.world = rank, world
+        self.repeats: Callable[[], int] = lambda: 1  # how many times the current collective counts
         self.reset_counters()
 
     def reset_counters(self) -> None:
@@ -24,12 +25,12 @@ class SimulatedPeers(SoloLink):
         self.scattered = 0  # input bytes of reduce-scatters
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
-        self.calls += 1
-        self.reduced += sum(t.nbytes for t in buffers)
+        self.calls += self.repeats()
+        self.reduced += self.repeats() * sum(t.nbytes for t in buffers)
 
     def all_gather(self, tensor: Tensor) -> list[Tensor]:
-        self.calls += 1
-        self.gathered += tensor.nbytes
+        self.calls += self.repeats()
+        self.gathered += self.repeats() * tensor.nbytes
         return [tensor.detach().clone() for _ in range(self.world)]
 
     def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
@@ -37,8 +38,8 @@ class SimulatedPeers(SoloLink):
             row.copy_(part)
 
     def reduce_scatter(self, mine: Tensor, inputs: Tensor) -> None:
-        self.calls += 1
-        self.scattered += inputs.nbytes
+        self.calls += self.repeats()
+        self.scattered += self.repeats() * inputs.nbytes
         mine.copy_(inputs[self.rank])
 
 

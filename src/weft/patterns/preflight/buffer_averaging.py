@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.loss import MAX_PROBE, LoadBatch, half_size, preserve_model_state, spread_indices
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.precision import full_precision
@@ -38,13 +39,13 @@ def buffer_averaging_warning(
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
         reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
         known = [name for name in names if torch.equal(whole[name], reseeded[name])]
-        found = [repr(name) for name in known if not matches_reduction(whole[name], one[name], other[name])]
+        found = [name for name in known if not matches_reduction(whole[name], one[name], other[name])]
     except Exception:  # the task need not accept batches that the run never produces
         return ""
     if not found:
         return ""
     return (
-        f"Training writes to buffer {abbreviate_names(found)} of {type(task).__name__}'s model. Workers average their "
+        f"Training writes to buffer {describe_buffers(model, found)} of {type(task).__name__}'s model. Workers average their "
         "copies (or take the maximum of integers), which differs from a single process here. Averaging suits a "
         "running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
     )
@@ -64,15 +65,19 @@ def microbatch_buffer_warning(
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, sequential = after(chosen), after(*np.split(chosen, 2))
-        found = [repr(name) for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
+        found = [name for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
     except Exception:  # the task need not accept batches of this size
         return ""
     if not found:
         return ""
     return (
-        f"{type(task).__name__}'s model changes buffer {abbreviate_names(found)} in each forward pass, which here "
+        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, found)} in each forward pass, which here "
         "means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
+
+
+def describe_buffers(model: nn.Module, names: Collection[str]) -> str:
+    return abbreviate_names([repr(name) for name in sorted(Abridgement.of(model).extend(names))])
 
 
 def without_batch_norm(model: nn.Module, running: Collection[str]) -> list[str]:

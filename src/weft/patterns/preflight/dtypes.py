@@ -18,6 +18,7 @@ from torch.func import functional_call
 
 from weft.cost import AUTO
 from weft.patterns.facts import Casting
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.training.batch_placement import (
     MAX_LIST_NAMES,
@@ -66,13 +67,14 @@ def choose(
         return Casting(dtype=asked), ""
     numbers = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if t.is_floating_point()}
     sizes = Counter[torch.dtype]()
-    for p in model.parameters():
+    abridgement = Abridgement.of(model)
+    for p in abridgement.full_size(model.named_parameters()).values():
         sizes[p.dtype] += p.numel() if p.is_floating_point() else 0
     most = sizes.most_common(1)[0][0] if sizes.total() else torch.float32
     inputs: dict[str, Tensor] = {}
     for batch in batches(PROBE_EXAMPLES):
         inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != most}
-    of_model = [n for n, t in numbers.items() if t.dtype != most]
+    of_model = [n for n, t in numbers.items() if t.dtype != most and abridgement.count(n)]
     size = max(2, min(microbatch, PROBE_EXAMPLES))  # BatchNorm needs two examples
     if inputs and not inputs.keys() <= {n for batch in batches(size) for n in floats_of(batch)}:
         size = PROBE_EXAMPLES  # a list has a tensor for each example, and each one must be tried

@@ -35,6 +35,7 @@ class EvaluationFindings(NamedTuple):
     writes: str  # describes a write to a parameter, or is empty
     goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
     changed_attributes: list[str]  # the task's attributes that the evaluation changes
+    has_state: bool  # it changes attributes of the task or of the model
 
 
 def trial_evaluation(
@@ -55,7 +56,7 @@ def trial_evaluation(
     totals = MetricTotals(task, shapes)
     totals.add(sums)
     goals = goals_of(task, totals.summary())
-    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps)
+    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps, has_state=bool(changed))
 
 
 def check_picture(task: Task, model: nn.Module) -> None:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import gc
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.nn.parameter import is_lazy
 
 from weft.config import Config
 from weft.errors import TaskError
 from weft.patterns.base import Pattern
-from weft.patterns.facts import Casting
+from weft.patterns.facts import Casting, ShardingFacts
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.data import Data
 from weft.patterns.preflight.dtypes import choose
 from weft.patterns.training.batch_placement import place_model
@@ -24,7 +28,50 @@ from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
 
 
+class ModelBuilder:
+    """Builds the preflight's model. A pattern may provide a subclass that builds only a part of it."""
+
+    uses_cpu = False  # even if the workers use GPUs
+
+    def build(self, task: Task) -> Any:
+        """Return the task's model. It may lack values until ``shrink`` is called."""
+        return task.model()
+
+    def shrink(self, task: Task, model: nn.Module) -> None:
+        """Reduce ``model`` in place to what the preflight runs."""
+
+    def rebuild(self, task: Task, device: torch.device, casting: Casting) -> nn.Module:
+        model = self.build(task)
+        self.shrink(task, model)
+        place_modules(task, model, device)
+        return place_model(model, device, casting)
+
+    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+        return ShardingFacts()
+
+    def fall_back(self, error: Exception) -> bool:
+        """Return True if the preflight should start again after ``error``, with the model built in another way."""
+        return False
+
+    def clean_up(self) -> None:
+        """Free the model of a failed attempt."""
+        gc.collect()
+
+
+@contextmanager
+def restored_on_error(task: Task) -> Iterator[None]:
+    """Restore the task's attributes after an exception, because they may refer to an abandoned model."""
+    attributes = dict(vars(task))
+    try:
+        yield
+    except BaseException:
+        vars(task).clear()
+        vars(task).update(attributes)
+        raise
+
+
 def make_model(
+    builder: ModelBuilder,
     task: Task,
     data: Data,
     device: torch.device,
@@ -37,7 +84,8 @@ def make_model(
     Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). When
     resuming, ``saved`` holds the checkpoint's tensor shapes by name, which the model must match.
     """
-    name, model = type(task).__name__, task.model()
+    name = type(task).__name__
+    model = builder.build(task)
     if not isinstance(model, nn.Module):
         raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
     if not list(model.parameters()):
@@ -46,17 +94,19 @@ def make_model(
     check_complex(model, name)
     if saved:
         check_same_model({n: torch.empty(tuple(shape), device="meta") for n, shape in saved.items()}, model)
+    builder.shrink(task, model)
     place_modules(task, model, device)
     casting, rounded = choose_casting(
         task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
     )
+    casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     return place_model(model, None, casting), casting, rounded
 
 
 def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:
     """Return the most examples that a worker passes to the task's loss at once."""
     workload = pattern.workload
-    microbatches = workload.planned_microbatches(sum(p.nbytes for p in model.parameters()), config)
+    microbatches = workload.planned_microbatches(Abridgement.of(model).param_bytes, config)
     return -(-config.batch // (workload.num_local_batches(config.workers) * microbatches))
 
 

@@ -14,6 +14,7 @@ from torch import nn
 from weft.config import Config
 from weft.cost import StepCost
 from weft.patterns.facts import Facts
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.task import Task
 
@@ -74,7 +75,9 @@ def measure_step_cost(
     except Exception:  # the task need not accept batch sizes that the run never produces
         return None
     # Noise only makes a step slower, so use the fastest time.
-    return fitted({size: min(seconds) for size, seconds in gradient_s.items()}, min(optimizer_s))
+    abridgement = Abridgement.of(model)
+    fastest = {size: abridgement.time_ratio * min(seconds) for size, seconds in gradient_s.items()}
+    return fitted(fastest, abridgement.trainable_ratio * min(optimizer_s))
 
 
 def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:

@@ -21,7 +21,8 @@ from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.patterns.base import Pattern
-from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.patterns.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_state import batch_state_warning
 from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
@@ -31,7 +32,14 @@ from weft.patterns.preflight.gradient_averaging import gradient_averaging_warnin
 from weft.patterns.preflight.loss import MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
 from weft.patterns.preflight.metrics import check_picture, metrics_warning, trial_evaluation
 from weft.patterns.preflight.mixed_precision import autocasting
-from weft.patterns.preflight.model import eval_mode_warning, make_model, microbatch_size, trainable
+from weft.patterns.preflight.model import (
+    ModelBuilder,
+    eval_mode_warning,
+    make_model,
+    microbatch_size,
+    restored_on_error,
+    trainable,
+)
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
     check_schedule,
@@ -50,6 +58,7 @@ from weft.patterns.preflight.written_parameters import parameter_write_warning
 from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
+from weft.patterns.training.gpu_clock import synchronized_time
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameters import (
     check_not_compiled,
@@ -60,7 +69,7 @@ from weft.patterns.training.parameters import (
 )
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import BufferWriteDetector
-from weft.patterns.training.task_device import assign_device, build_model
+from weft.patterns.training.task_device import assign_device, explaining_device_errors
 from weft.task import Parameters, Task, count_examples
 
 
@@ -85,11 +94,22 @@ def preflight(
     """
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
-    with ExitStack() as stack:
-        return collect_facts(task, pattern, config, known or {}, per_host, saved_model, shares_gpus, is_checked, stack)
+    make_builder = pattern_hook(pattern, "model_builder")
+    builder = make_builder(pattern, config) if make_builder else ModelBuilder()
+    while True:
+        try:
+            with restored_on_error(task), explaining_device_errors(), ExitStack() as stack:
+                return collect_facts(
+                    builder, task, pattern, config, known or {}, per_host, saved_model, shares_gpus, is_checked, stack
+                )
+        except Exception as error:
+            if not builder.fall_back(error):
+                raise
+        builder.clean_up()
 
 
 def collect_facts(
+    builder: ModelBuilder,
     task: Task,
     pattern: Pattern,
     config: Config,
@@ -103,22 +123,27 @@ def collect_facts(
     """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
     name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     target, why_device = choose_device(config, pattern, per_host, shares_gpus)
-    device = torch.device("cpu") if pattern.capabilities.splits_model else target  # the model may not fit on one GPU
+    device = torch.device("cpu") if builder.uses_cpu else target
     assign_device(task, device)
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
-    model, casting, precision_warning = make_model(task, data, device, pattern, config, saved_model)
+    model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
+    abridgement = Abridgement.of(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
-    before_step = facts_before_step(pattern, task, model, casting, config)
+    before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
+    learn_before_step = pattern_hook(pattern, "learn_before_step")
+    if learn_before_step:
+        before_step |= learn_before_step(pattern, task, model, casting, config)
     autocast = pattern.workload.uses_autocast
     if autocast:
         # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
         stack.enter_context(autocasting(task, device, only_if_needed=device != target))
     params = trainable(model, name)
+    trainable_ratio = abridgement.trainable_ratio
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
     optimizer = task.optimizer(Parameters(params))
@@ -138,7 +163,9 @@ def collect_facts(
     microbatch = microbatch_size(model, pattern, config)
     carries = ""
     if pattern.workload.has_private_data:
-        carries = carried_data(task, partial(build_model, device=device, casting=casting), *probe_source(data, batches))
+        carries = carried_data(
+            task, partial(builder.rebuild, device=device, casting=casting), *probe_source(data, batches)
+        )
     buffers = BufferWriteDetector(model, name)
     # With a single local batch, the optimizer may read whatever the loss has stored.
     is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
@@ -198,13 +225,17 @@ def collect_facts(
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
     writes = step.side_effects.writes_parameter or evaluation.writes
+    abridgement.measure_time_ratio(lambda: task.loss(model, batch))
+    all_sparse = set(abridgement.extend(step.sparse))
+    all_running = set(abridgement.extend(running))
     facts = Facts(
         params=[
-            ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)
-            for n, p in model.named_parameters()
+            ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in all_sparse)
+            for n, p in abridgement.full_size(model.named_parameters()).items()
         ],
         buffers=[
-            BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in running) for n, b in model.named_buffers()
+            BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in all_running)
+            for n, b in abridgement.full_size(model.named_buffers()).items()
         ],
         train_examples=data.num_train,
         test_examples=data.num_test,
@@ -217,6 +248,7 @@ def collect_facts(
         unsaved=step.unsaved,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
+        evaluates_with_state=evaluation.has_state,
         evaluates_with_gradients=evaluation.with_gradients,
         notes=task.notes(),
         warnings=[text for text in messages if text],
@@ -234,7 +266,7 @@ def collect_facts(
         ),
         optimizer=OptimizerFacts(
             name=type(optimizer).__name__,
-            state_bytes=stepper.state_bytes,
+            state_bytes=round(trainable_ratio * stepper.state_bytes),
             is_elementwise=type(optimizer) in ELEMENTWISE,
             has_momentum=has_momentum(optimizer),
             momentum=None if isinstance(momentum, str) else momentum,
@@ -298,21 +330,14 @@ def collect_facts(
         and not max_norm_warning(model, name, workers)
     ):
         # This check comes last, because it creates new models and the task may store them.
-        if text := parameter_write_warning(task, lambda: build_model(task, device, casting), batch, other()):
+        if text := parameter_write_warning(task, lambda: builder.rebuild(task, device, casting), batch, other()):
             facts.warnings.append(text)
     return facts
 
 
-def facts_before_step(
-    pattern: Pattern, task: Task, model: nn.Module, casting: Casting, config: Config
-) -> dict[str, Any]:
-    """Call the pattern's ``learn_before_step`` hook on the untrained model, and return the Facts fields it sets.
-
-    Return an empty dict if the pattern has no such hook.
-    """
-    module = importlib.import_module(pattern.preflight) if pattern.preflight else None
-    learn = getattr(module, "learn_before_step", None)
-    return {} if learn is None else dict(learn(pattern, task, model, casting, config))
+def pattern_hook(pattern: Pattern, name: str) -> Any:
+    """Return an optional function of the pattern's preflight module, or None."""
+    return getattr(importlib.import_module(pattern.preflight), name, None) if pattern.preflight else None
 
 
 MAX_BATCHES = 100  # local batches
@@ -350,6 +375,7 @@ def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimiz
 
     ``batch`` is computed once per step, and its time is counted ``microbatches`` times.
     """
+    abridgement = Abridgement.of(model)
     found: list[Seconds] = []
     begin = time.perf_counter()
     while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:
@@ -357,9 +383,8 @@ def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimiz
         marks = [time.perf_counter()]
         for work in (task.loss(model, batch).backward, stepper.step_again):
             work()
-            if torch.cuda.is_initialized():
-                torch.cuda.synchronize()
-            marks.append(time.perf_counter())
-        optimizer_s = marks[2] - marks[1] + stepper.parts_s
-        found.append(Seconds(microbatches * (marks[1] - marks[0]) + optimizer_s, optimizer_s))
+            marks.append(synchronized_time())
+        gradient_s = abridgement.time_ratio * microbatches * (marks[1] - marks[0])
+        optimizer_s = abridgement.trainable_ratio * (marks[2] - marks[1] + stepper.parts_s)
+        found.append(Seconds(gradient_s + optimizer_s, optimizer_s))
     return min(found)

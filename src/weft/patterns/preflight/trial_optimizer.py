@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 import torch
 from torch import Tensor
 
+from weft.patterns.training.gpu_clock import synchronized_time
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 
 PART_BYTES = 16 << 20  # of parameters that are stepped together
@@ -50,9 +49,9 @@ class TrialOptimizer:
 
     def _step_part(self) -> None:
         self.optimizer.step()  # this one allocates the state, so it is slower than the run's steps
-        begin = time.perf_counter()
+        begin = synchronized_time()
         self.optimizer.step()
-        self.parts_s += time.perf_counter() - begin
+        self.parts_s += synchronized_time() - begin
         self._count_state()
         self.optimizer.state.clear()
         self.optimizer.zero_grad()

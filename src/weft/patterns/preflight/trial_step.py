@@ -15,6 +15,7 @@ from weft.comm.collectives import as_bytes
 from weft.errors import Incompatible, TaskError
 from weft.patterns.base import Pattern
 from weft.patterns.facts import SideEffects
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.backward import first_backward
 from weft.patterns.preflight.optimizer import (
     StepSideEffects,
@@ -23,7 +24,6 @@ from weft.patterns.preflight.optimizer import (
 )
 from weft.patterns.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.patterns.preflight.trial_optimizer import TrialOptimizer
-from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.attributes.attribute_state import AttributeState, Location
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
@@ -36,6 +36,8 @@ from weft.patterns.training.parameters import (
 from weft.patterns.training.rng_state import random_state
 from weft.patterns.training.running_buffers import BufferWriteDetector
 from weft.task import Task, count_examples
+
+NON_FINITE_LOSS = "on the first batch, before any update"
 
 
 class StepFindings(NamedTuple):
@@ -79,7 +81,6 @@ def trial_step(
     # Clients get a fresh optimizer in each round, so its attributes are not tracked.
     attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
     watcher = ParameterWatcher(model, params, name)
-    saved = SavedBytes(model)
     options = options_of(optimizer)
     trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
 
@@ -87,7 +88,7 @@ def trial_step(
     for p in params.values():
         p.grad = None
     with (
-        saved,
+        Abridgement.of(model).saved_bytes() as saved,
         RejectAutogradGrad(name) if pattern.capabilities.splits_model else nullcontext(),
         noting_outside_parameters(task, model),
     ):
@@ -101,7 +102,7 @@ def trial_step(
         )
     if not torch.isfinite(loss):
         raise TaskError(
-            f"{name}.loss is {loss.item()} on the first batch, before any update: "
+            f"{name}.loss is {loss.item()} {NON_FINITE_LOSS}: "
             + (describe_nan(batch) or "check the data and the initial weights.")
         )
     calls_backward = any(p.grad is not None for p in params.values())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -11,10 +12,12 @@ from torch import Tensor, nn
 class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
     """A context manager that counts, in ``total``, the bytes that autograd saves for the backward pass.
 
-    Each storage is counted once. The model's parameters and buffers are excluded.
+    Each storage is counted once. The model's parameters and buffers are excluded. ``repeats`` returns the number of
+    blocks that the running code stands for.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, repeats: Callable[[], int] = lambda: 1) -> None:
+        self._repeats = repeats
         self.total = 0
         self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
         super().__init__(self._count, unpack_unmodified)
@@ -23,7 +26,7 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
         mine = local_tensor(tensor)
         if mine.layout == torch.strided and (key := mine.untyped_storage().data_ptr()) not in self._seen:
             self._seen.add(key)
-            self.total += mine.untyped_storage().nbytes()
+            self.total += self._repeats() * mine.untyped_storage().nbytes()
         return tensor, version_of(tensor)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from itertools import pairwise
 
@@ -54,3 +55,10 @@ class GpuClock:
             seconds[phase] += begin.elapsed_time(end) / 1000
         self.laps, self._awaited = self.laps[self._awaited - 1 :], 0
         return seconds
+
+
+def synchronized_time() -> float:
+    """Wait for this process's GPU, if it uses one, and return ``time.perf_counter()``."""
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+    return time.perf_counter()

@@ -81,6 +81,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         )
 
     step_schedule = partial(step_on_scores, replica.schedule)
+    first_step = replica.step + 1
     memory = replica.memory
     last_memory_step = min(ctx.total_steps, replica.step + MEMORY_STEPS)
     # A split model has its own settings, and in-process workers share the allocator with the user's program.
@@ -120,6 +121,9 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                     memory = None
             if replica.step == last_memory_step and tunes_allocator:
                 reuse_memory_between_steps(ctx.device.type, ctx.config.pattern)
+
+            if replica.step == first_step and ctx.run_dir and not ended:
+                replica.check_evaluation()
 
             # The runtime may evaluate, save or stop here.
             yield safe_point(report)

@@ -304,6 +304,9 @@ class Replica(WorkerModel):
             self.draw()
         return totals.summary()
 
+    def check_evaluation(self) -> None:
+        """Try what the preflight's validation batch could not show. All ranks call this after their first step."""
+
     def draw(self) -> None:
         if self.ctx.rank == 0:
             emit_picture(self.ctx, self.task, self.model)

@@ -29,8 +29,16 @@ def notes(split: ModelSplit) -> list[str]:
 
 
 def _preflight(split: ModelSplit) -> Iterator[str]:
-    if split.facts.device != "cpu":
-        yield "The preflight ran on the CPU, because the model may not fit on one GPU. Its timings are CPU timings."
+    sharding = split.facts.sharding
+    if sharding.skipped_blocks:
+        yield f"The preflight skipped {sharding.skipped_blocks} repeated blocks, and measured identical ones instead."
+    if sharding.why_not_abridged:
+        yield (
+            "The preflight built the full model, because it fails without its repeated blocks "
+            f"({sharding.why_not_abridged})."
+        )
+    if sharding.was_tried_on_cpu:
+        yield "The preflight ran on the CPU, because it did not fit on one GPU. Its timings are CPU timings."
 
 
 def _stages(split: ModelSplit) -> Iterator[str]:

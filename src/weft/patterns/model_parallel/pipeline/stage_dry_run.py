@@ -90,7 +90,7 @@ def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method
         try:
             with replaced_parameters(staged.model, meta_parameters(staged.model, elsewhere)):
                 output = staged.run(code, item, item + 1, output)
-        except WeftError:
+        except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # the task's code can raise anything on the meta device
             after = f"begins after block {staged.names[item - 1]!r}" if item else f"ends with block {staged.names[0]!r}"
@@ -106,7 +106,7 @@ def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method
 def values_of(output: Any) -> list[Tensor]:
     """Return a loss, or the sums and counts of a dict of metrics, as a list of float64 tensors."""
     values = [each for pair in output.values() for each in pair] if isinstance(output, Mapping) else [output]
-    return [torch.as_tensor(value, dtype=torch.float64).detach() for value in values]
+    return [torch.as_tensor(value, dtype=torch.float64).detach().cpu() for value in values]
 
 
 def format_value(tensor: Tensor) -> str:

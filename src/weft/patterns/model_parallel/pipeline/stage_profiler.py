@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
@@ -26,7 +27,9 @@ from weft.patterns.model_parallel.pipeline.stage_runner import (
     call_directly,
     tensors_of,
 )
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import local_tensor
+from weft.patterns.training.gpu_clock import synchronized_time
 from weft.task import Task
 
 MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # minimum and maximum profiling passes, and the time budget
@@ -68,6 +71,10 @@ def learn(
         staged.undo()
         for n, p in model.named_parameters():
             p.grad = gradients[n]
+    # A skipped block has the costs of the block that stands for it.
+    abridgement = Abridgement.of(model)
+    measured = {item.name: item for item in items}
+    items = [replace(measured[abridgement.source(item.name)], name=item.name) for item in items]
     return PipelineFacts(
         items=items,
         uses=flow.uses,
@@ -202,10 +209,10 @@ class TimedPass:
         self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
         self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
         staged.compute = self._compute
-        self._begun = time.perf_counter()
+        self._begun = synchronized_time()
         with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
             loss = staged.run(lambda: staged.task.loss(staged.model, batch), 0, num, None)
-        self.forward_s[-1] = time.perf_counter() - self._begun
+        self.forward_s[-1] = synchronized_time() - self._begun
         self.output.append([loss])
         grads = [torch.ones_like(loss)]
         self._later: list[tuple[int, Callable[[], None]]] = []
@@ -226,17 +233,17 @@ class TimedPass:
         realistic for zero-bubble schedules, which also delay the weight gradients.
         """
         for k, later in waiting:
-            begin = time.perf_counter()
+            begin = synchronized_time()
             self._try(k, later)
-            self.weight_gradient_s[k] = time.perf_counter() - begin
+            self.weight_gradient_s[k] = synchronized_time() - begin
 
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         output = forward(*args, **kwargs)
-        self.forward_s[k] = time.perf_counter() - self._begun
+        self.forward_s[k] = synchronized_time() - self._begun
         inputs = as_received(output)
         self.output.append(tensors_of(output))
         self.inputs.append([t for t in tensors_of(inputs) if t.requires_grad])
-        self._begun = time.perf_counter()
+        self._begun = synchronized_time()
         return inputs
 
     def _save(self, tensor: Tensor) -> Tensor:
@@ -249,13 +256,13 @@ class TimedPass:
     def _backward(self, k: int, grads: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> list[Tensor]:
         inputs, floats = self.inputs[k], [t for t in self.output[k] if t.is_floating_point()]
         output, grads = differentiable(zip(floats, grads, strict=True))
-        begin = time.perf_counter()
+        begin = synchronized_time()
         if not output or not self.split:
             back = full_backward(output, grads, inputs)
-            self.backward_s[k] = self.input_gradient_s[k] = time.perf_counter() - begin
+            self.backward_s[k] = self.input_gradient_s[k] = synchronized_time() - begin
             return back
         back, later = self._try(k, lambda: input_gradient(output, grads, inputs, weights))
-        self.input_gradient_s[k] = time.perf_counter() - begin
+        self.input_gradient_s[k] = synchronized_time() - begin
         self._later.append((k, later))
         return back
 

@@ -12,10 +12,13 @@ with its renamings and conversions, but reads no large tensor.
 from __future__ import annotations
 
 import gc
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +29,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.pipeline.stage_runner import tensors_of
 from weft.patterns.model_parallel.replica.lazy_safetensors import FileTensor, lazy_safetensors
+from weft.patterns.model_parallel.simulated_peers import one_line
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
@@ -33,7 +37,7 @@ MAX_EAGER_FRACTION = 0.1  # of the parameters' bytes, in large tensors that were
 
 
 class CannotDefer(Exception):
-    """Raised when the model cannot be built on the meta device or replayed exactly."""
+    """Raised when the model cannot be built on the meta device or replayed exactly. The message is for the plan."""
 
 
 @dataclass(frozen=True)
@@ -73,11 +77,13 @@ class AppearOnCpu(TorchFunctionMode):
         self.is_deferred = is_deferred
         #: True inside a call in which the meta device can only have been copied from a deferred argument.
         self.meta_means_cpu = False
+        self.has_seen_deferred = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if not any(map(self.is_deferred, tensors_of((args, kwargs)))):
             return func(*args, **kwargs)
+        self.has_seen_deferred = True
         if func.__name__ == "__get__":
             name = getattr(func.__self__, "__name__", "")
             if name in self.PROPERTIES:
@@ -104,10 +110,15 @@ class DeferredInit(TorchDispatchMode):
 
     Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialize``. Tensors that the
     model's code itself puts on the meta device are not deferred: they have no values and consume no random numbers.
+
+    Args:
+        is_exact: Whether random values must equal those of an ordinary initialization. If not, they only have the same
+            distribution, and recording them takes no time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_exact: bool = True) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        self.is_exact = is_exact
         self.log: list[RecordedOp] = []
         self._keys: dict[int, int] = {}  # storage address -> key
         self._given: set[int] = set()
@@ -158,7 +169,7 @@ class DeferredInit(TorchDispatchMode):
         try:
             result = func(*meta_args, **meta_kwargs)
         except (NotImplementedError, RuntimeError) as error:
-            raise CannotDefer(f"{func} cannot run on the meta device") from error
+            raise CannotDefer(f"building it needs real tensor values for {func}") from error
         self._note(func, args, kwargs, result)
         return result
 
@@ -204,7 +215,9 @@ class DeferredInit(TorchDispatchMode):
             generator = kwargs.get("generator") or torch.default_generator
             began = generator.get_state()
         done = RecordedOp(func, kept[0], kept[1], frozenset(reads), frozenset(writes), makes, generator, began)
-        if generator is not None:
+        if generator is not None and not self.is_exact:
+            generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
+        elif generator is not None:
             scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in reads}
             replay(done, scratch)  # advance the generator as usual
         self.log.append(done)
@@ -244,14 +257,43 @@ class DeferredInit(TorchDispatchMode):
                     raise CannotDefer("two of the model's tensors share storage")
                 self._given.add(key)
                 real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self._values(tensor)
-                own: Tensor = nn.Parameter(real, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else real
-                own.__dict__.update(tensor.__dict__)
-                torch.utils.swap_tensors(tensor, own)
+                swap_values(tensor, real)
 
-    def is_incomplete(self) -> bool:
-        """Return True if any of the recorded meta tensors still exists."""
+    def check_source(self, model: nn.Module) -> None:
+        """Raise CannotDefer if many of the large parameters of ``model`` were not deferred."""
+        eager_bytes = sum(p.nbytes for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
+        if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
+            raise CannotDefer(
+                "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
+                "exists. Load them from safetensors files inside model()"
+            )
+
+    def check_complete(self) -> None:
+        """Raise CannotDefer if a recorded meta tensor still exists. Some operations would compute garbage from it."""
         gc.collect()
-        return any(torch._C._storage_Use_Count(storage._cdata) > 1 for storage in self._storages)
+        if any(torch._C._storage_Use_Count(storage._cdata) > 1 for storage in self._storages):
+            raise CannotDefer(
+                "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask"
+            )
+
+    @contextmanager
+    def forbidding_threads(self) -> Iterator[None]:
+        """Raise CannotDefer on exit if a new thread has used a deferred tensor, because its writes are not recorded."""
+        watcher = AppearOnCpu(self.is_deferred)
+        start = threading.Thread.start
+
+        def run_watched(run: Callable[[], None]) -> None:
+            with watcher:
+                run()
+
+        def start_watched(thread: threading.Thread) -> None:
+            vars(thread)["run"] = partial(run_watched, thread.run)
+            start(thread)
+
+        with patch.object(threading.Thread, "start", start_watched):
+            yield
+        if watcher.has_seen_deferred:
+            raise CannotDefer("it is initialized by several threads")
 
     def _memory(self, key: int) -> dict[int, torch.UntypedStorage]:
         """Replay the recorded operations needed to compute the storage with index ``key``.
@@ -283,7 +325,6 @@ class DeferredInit(TorchDispatchMode):
 
 
 def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
-
     args, kwargs = tree_map_only(TensorSpec, lambda spec: spec.within(memory), (done.args, done.kwargs))
     results = tensors_of(done.op(*args, **kwargs))
     for index, output in done.makes:
@@ -305,12 +346,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
         names, mine = dict(all_tensors(other)), dict(all_tensors(model))
         if names.keys() != mine.keys():
             return "the model has different tensors each time it is built"
-        eager_bytes = sum(p.nbytes for p in other.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
-        if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in other.parameters()):
-            return (
-                "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
-                "exists. Load them from safetensors files inside model()"
-            )
+        deferred.check_source(other)
         for name, tensor in names.items():
             waited = tensor.is_meta
             deferred.materialize([tensor])
@@ -319,14 +355,27 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
                 tensor.data = tensor.new_empty(0)  # free each tensor before materializing the next
             if not equal:
                 return f"{name} gets different values with deferred initialization"
-        if deferred.is_incomplete():  # torch computes with meta operands in some operations, and returns garbage
-            return "it keeps large tensors besides the model's parameters and buffers, such as a teacher or a mask"
+        deferred.check_complete()
     except Exception as error:
-        return (
-            f"building it needs real tensor values or addresses ({type(error).__name__}: "
-            f"{str(error).partition(chr(10))[0]})"
-        )
+        return describe_failure(error)
     return ""
+
+
+def describe_failure(error: Exception) -> str:
+    if isinstance(error, CannotDefer):
+        return str(error)
+    return f"building it needs real tensor values or addresses ({type(error).__name__}: {one_line(error)})"
+
+
+def swap_values(tensor: Tensor, values: Tensor) -> None:
+    """Give ``tensor`` other values, on any device, and keep its identity, type and attributes."""
+    if not tensor.is_meta:
+        tensor.data = values
+        return
+    if isinstance(tensor, nn.Parameter):
+        values = nn.Parameter(values, tensor.requires_grad)
+    values.__dict__.update(tensor.__dict__)
+    torch.utils.swap_tensors(tensor, values)
 
 
 def all_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
@@ -335,4 +384,4 @@ def all_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def same(a: Tensor, b: Tensor) -> bool:
-    return a.shape == b.shape and torch.allclose(a, b, rtol=0, atol=0, equal_nan=True)
+    return a.shape == b.shape and torch.allclose(a.cpu(), b.cpu(), rtol=0, atol=0, equal_nan=True)

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
@@ -15,7 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
-from weft.errors import TaskError
+from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
@@ -30,11 +31,15 @@ from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitio
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
+from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.evaluation import validate_sums
+from weft.patterns.training.data_feed import SPARE_BATCH_SIZE
+from weft.patterns.training.evaluation import evaluating, validate_sums
 from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
+from weft.patterns.training.rng_state import preserve_host_rng
+from weft.patterns.training.running_buffers import discard_writes
 from weft.patterns.update import Update
 
 if TYPE_CHECKING:
@@ -324,6 +329,29 @@ class SplitReplica(Replica):
     def evaluate(self) -> dict[str, float]:
         with self._tensor_parallel():
             return super().evaluate()
+
+    @preserve_host_rng()
+    def check_evaluation(self) -> None:
+        """Evaluate one batch on the split model, so that a failure does not wait for the end of training."""
+        if self.ctx.facts.evaluates_with_state:  # the batch would remain in a running metric
+            return
+        batch = self.test_batches(np.arange(min(SPARE_BATCH_SIZE, self.num_test)))
+        try:
+            with (
+                self._tensor_parallel(),
+                discard_writes(self.buffers.running_places),
+                evaluating(self.model),
+                self.precision(),
+            ):
+                self._evaluate(batch)
+        except (WeftError, torch.OutOfMemoryError):
+            raise
+        except Exception as error:
+            raise Incompatible(
+                f"{type(self.task).__name__}.evaluate works on the full model, but fails when the model is split "
+                f"({type(error).__name__}: {one_line(error)}). Compute the metrics from one call of model(...), or use "
+                "another pattern."
+            ) from error
 
     def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
         if self.ctx.facts.sharding.is_small:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
-import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -26,8 +25,10 @@ from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.patterns.model_parallel.tensor.parallelize import columns_of, parallelize_model, tensor_parallel_context
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.evaluation import evaluating
+from weft.patterns.training.gpu_clock import synchronized_time
 from weft.task import Task
 
 REPEATS = 2  # number of timed steps
@@ -79,15 +80,20 @@ def dry_run(
     with process_groups(peers), silence_op_errors():
         trial = TensorParallelTrial(task, model, asked)
         peers.reset_counters()
-        activation_bytes = trial.first_step(batch)
+        abridgement = trial.abridgement
+        with abridgement.counting() as block:
+            peers.repeats = block.count
+            activation_bytes = trial.first_step(batch, block.count)
         within = trial.incomplete_gradients()
         trial.check_buffers(running)
         if timed:
             trial.complete_gradients(peers)
         found = replace(
             asked,
-            parameters=trial.parameters,
-            within=within,
+            styles={name: asked.styles[abridgement.source(name)] for name in abridgement.extend(asked.styles)},
+            left={name: asked.left[abridgement.source(name)] for name in abridgement.extend(asked.left)},
+            parameters=abridgement.extend(trial.parameters),
+            within=abridgement.extend(within),
             exchanged=peers.reduced,
             gathered=peers.gathered,
             scattered=peers.scattered,
@@ -96,19 +102,31 @@ def dry_run(
             activation_bytes=activation_bytes,
         )
         if timed:
-            found = replace(found, compute_s=min(trial.timed_step(batch) for _ in range(REPEATS)))
+            step_s = min(trial.timed_step(batch) for _ in range(REPEATS))
+            found = replace(found, compute_s=abridgement.time_ratio * step_s)
         if held_out is not None:
             trial.evaluate(held_out)
-    return replace(found, parted=list(trial.parted))
+    return replace(found, parted=abridgement.extend(trial.parted))
 
 
 class TensorParallelTrial:
     """Runs test steps on a copy of ``model`` that is split according to the tensor-parallel plan ``facts``."""
 
     def __init__(self, task: Task, model: nn.Module, facts: TensorFacts) -> None:
-        self.task, self.facts, self.model = task, facts, copy.deepcopy(model)
+        # The copy shares the memory of the parameters that are not split.
+        memo = {id(p): nn.Parameter(p.data, p.requires_grad) for p in model.parameters() if type(p) is nn.Parameter}
+        self.model = copy.deepcopy(model, memo)
+        self.abridgement = Abridgement.of(self.model)
+        facts = replace(
+            facts,
+            styles={name: style for name, style in facts.styles.items() if self.abridgement.count(name)},
+            spread=list(filter(self.abridgement.count, facts.spread)),
+        )
+        self.task = task
+        self.facts = facts
+        device = next(model.parameters()).device.type
         self._buffers = {n: b.clone() for n, b in self.model.named_buffers()}
-        parallelize_model(self.model, facts, init_device_mesh("cpu", (facts.degree,), mesh_dim_names=("tensor",)))
+        parallelize_model(self.model, facts, init_device_mesh(device, (facts.degree,), mesh_dim_names=("tensor",)))
         self.parameters = [
             n
             for n, p in self.model.named_parameters()
@@ -120,17 +138,17 @@ class TensorParallelTrial:
             who = type(task).__name__
             self._between_pairs = BetweenPairs(who, self.model, facts.spread, columns_of(facts), facts.joined)
 
-    def first_step(self, batch: Any) -> int:
+    def first_step(self, batch: Any, repeats: Callable[[], int]) -> int:
         """Run one step while checking for unsupported operations, and return the bytes saved for the backward pass."""
-        saved = SavedBytes(self.model)
+        saved = SavedBytes(self.model, repeats)
         assigned = ForbidDataAssignment(type(self.task).__name__)
         self._step(batch, self._between_pairs, saved, assigned, ForbidWritesToCopies())  # type: ignore[no-untyped-call]
         return saved.total
 
     def timed_step(self, batch: Any) -> float:
-        begin = time.perf_counter()
+        begin = synchronized_time()
         self._step(batch)
-        return time.perf_counter() - begin
+        return synchronized_time() - begin
 
     def _step(self, batch: Any, *watchers: AbstractContextManager[Any]) -> None:
         """Run a forward and a backward pass. The context managers in ``watchers`` wrap only the forward pass."""
@@ -164,7 +182,8 @@ class TensorParallelTrial:
 
         Partial gradients are summed, and sharded gradients of unsharded parameters are gathered.
         """
-        for p in self.model.parameters():
+        for name, p in self.model.named_parameters():
+            peers.repeats = partial(self.abridgement.count, name)
             if isinstance(p.grad, DTensor) and any(at.is_partial() for at in p.grad.placements):
                 peers.all_reduce([p.grad.to_local()])
             elif isinstance(p.grad, DTensor) and not isinstance(p, DTensor):

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.task import Task
 
 FUSED = (1, 2, 3)  # number of projections that one Linear may fuse (2: up and gate; 3: query, key and value)
@@ -53,7 +54,8 @@ class Pair:
 def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[LayerCall]:
     """Run a forward pass, and return the calls of Linear, Conv1D and Embedding layers in execution order."""
     calls: list[LayerCall] = []
-    names = {module: name for name, module in model.named_modules()}
+    abridgement = Abridgement.of(model)
+    names = {module: name for name, module in model.named_modules() if abridgement.count(name)}
 
     def note(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         if args and isinstance(args[0], Tensor) and isinstance(output, Tensor):

@@ -12,6 +12,7 @@ import fnmatch
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from msgspec.structs import replace
 from torch import nn
 
@@ -31,6 +32,7 @@ from weft.patterns.model_parallel.tensor.linear_pairs import (
     weight_of,
 )
 from weft.patterns.model_parallel.tensor.parallelize import KINDS, ROW
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.task import Task
 
 REMEDY = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
@@ -98,7 +100,7 @@ def plan_from_task(
             f"{type(task).__name__}.tensor_plan splits the computation that updates buffer {lost}, so the buffer "
             "would never change. Remove the Linear layers before and after that buffer's module from the plan."
         ) from None
-    except WeftError:
+    except (WeftError, torch.OutOfMemoryError):
         raise
     except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
@@ -190,7 +192,7 @@ class PairTrials:
             exchanges = dry_run(self.task, self.model, self.batch, asked, running=self.running).exchanges
         except BufferLost as lost:
             return f"buffer {lost} would not be updated if the pair of layers were split"
-        except WeftError:
+        except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # DTensor can raise any exception type
             raise CannotSplitPair(
@@ -204,6 +206,7 @@ class PairTrials:
         rows = sum(style == ROW for style in pair.styles.values())
         # One collective for each row layer's forward pass, and one for each column layer's input gradient.
         needed = len(forwards) * rows + len(pair.styles) - rows
+        needed *= max(map(Abridgement.of(self.model).count, pair.styles))
         if exchanges > needed:
             return f"the code between them needs the full tensor: {exchanges} collectives instead of {needed}"
         return ""
@@ -233,13 +236,13 @@ def find_plan(
     if ends:
         try:
             return dry_run(task, model, batch, unmeasured_plan(styles | ends, degree, left), timed=True)
-        except WeftError:
+        except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # DTensor can raise any exception type
             left |= {name: f"the loss fails when it is split: {one_line(error)}" for name in ends}
     try:
         return dry_run(task, model, batch, unmeasured_plan(styles, degree, left), timed=True)
-    except WeftError:
+    except (WeftError, torch.OutOfMemoryError):
         raise
     except Exception as error:  # each pair worked on its own
         raise Incompatible(
@@ -273,7 +276,7 @@ def with_sequence_parallelism(
         with as_another_rank():  # the last rank has the smallest shard
             dry_run(task, model, batch, split, running=running, rank=facts.degree - 1, held_out=asked.held_out)
         return dry_run(task, model, batch, split, running=running, timed=True)
-    except WeftError:
+    except (WeftError, torch.OutOfMemoryError):
         raise
     except BufferLost as lost:
         raise Incompatible(

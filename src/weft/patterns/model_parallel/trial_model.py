@@ -1,0 +1,222 @@
+"""The preflight's model under the patterns that split it. A large one is deferred and abridged, never built whole."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import threading
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from fnmatch import fnmatchcase
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor, nn
+
+from weft.config import Config
+from weft.data.seeding import key_int
+from weft.errors import WeftError
+from weft.machine.resource_limits import memory_left
+from weft.patterns.facts import Casting, ShardingFacts, summarize_names
+from weft.patterns.model_parallel.base import SplitPattern
+from weft.patterns.model_parallel.blocks import find_blocks, with_own_parameters
+from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
+from weft.patterns.model_parallel.parameter_checks import check_hooks
+from weft.patterns.model_parallel.replica import deferred_init
+from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
+from weft.patterns.model_parallel.simulated_peers import one_line
+from weft.patterns.preflight.abridgement import Abridgement
+from weft.patterns.preflight.model import ModelBuilder, restored_on_error
+from weft.patterns.preflight.trial_step import NON_FINITE_LOSS
+from weft.patterns.training.attributes.attribute_state import PLAIN
+from weft.patterns.training.attributes.object_parts import hooks_of
+from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.parameters import hooked_parameter
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.task import Task
+
+MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
+
+
+class SplitModelBuilder(ModelBuilder):
+    """Builds as little of a model as the preflight needs, and falls back to more if that fails."""
+
+    def __init__(self, pattern: SplitPattern, config: Config) -> None:
+        self.pattern = pattern
+        self.config = config
+        self.layout = pattern.layout(config.workers)
+        self.is_large = False
+        self.why_not_deferred = ""
+        self.why_not_abridged = ""
+        self._deferred: DeferredInit | None = None  # set until the model has its values
+        self._whole_bytes = 0  # of the full model with its gradients, if the model is abridged
+
+    def build(self, task: Task) -> Any:
+        if self.layout.world == self.layout.data or self.why_not_deferred:
+            return task.model()
+        if not self.is_large:
+            with suppress(TooLarge), restored_on_error(task), limiting_parameters(MAX_WHOLE_BYTES):
+                return task.model()
+            self.is_large = True
+            seed_everything(key_int(self.config.seed, "init"))
+        self._deferred = DeferredInit(is_exact=False)
+        with self._deferred, self._deferred.forbidding_threads():
+            return task.model()
+
+    def shrink(self, task: Task, model: nn.Module) -> None:
+        if self._deferred is not None:
+            self._deferred.check_source(model)
+            if hooked_parameter(model):  # materializing would drop the hook
+                check_hooks(task, model, in_parts=self.layout.tensor * self.layout.sharded > 1)
+        if self.is_large and not self.why_not_abridged and self.pattern.pipelined.chunks == 1:
+            self._abridge(task, model)
+        if self._deferred is not None:
+            self._deferred.materialize(tensor for _, tensor in all_tensors(model))
+            self._deferred.check_complete()
+            self._deferred = None
+
+    def _abridge(self, task: Task, model: nn.Module) -> None:
+        plan = task.tensor_plan(model) or {} if self.layout.tensor > 1 else None
+        blocks = with_own_parameters(model, find_blocks(task, model, disjoint=False))
+        abridgement = Abridgement(model, choose_representatives(blocks, plan))
+        if not abridgement.representatives:
+            return
+        self._whole_bytes = sum(p.nbytes * (1 + p.requires_grad) for p in model.parameters())
+        abridgement.apply()
+        needed = {id(b) for name, b in model.named_buffers(remove_duplicate=False) if abridgement.count(name)}
+        for name, tensor in all_tensors(model):
+            if not abridgement.count(name) and tensor.nbytes >= LARGE_BYTES and id(tensor) not in needed:
+                swap_values(tensor, torch.empty(0, *tensor.shape[1:], dtype=tensor.dtype, device="cpu"))
+
+    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+        if not self.is_large:
+            with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+                seed_everything(key_int(self.config.seed, "init"))
+                twin = copy.copy(task)  # a task may keep a reference to the last model that it created
+                self.why_not_deferred = deferred_init.why_not(lambda: place_model(twin.model(), None, casting), model)
+        return ShardingFacts(
+            why_not_deferred=self.why_not_deferred,
+            why_not_abridged=self.why_not_abridged,
+            skipped_blocks=len(Abridgement.of(model).representatives),
+            was_tried_on_cpu=self.uses_cpu,
+        )
+
+    def fall_back(self, error: Exception) -> bool:
+        whole_bytes = self._whole_bytes
+        self._whole_bytes = 0
+        if isinstance(error, WeftError) and NON_FINITE_LOSS not in str(error):
+            return False
+        if self._deferred is not None:
+            self.why_not_deferred = deferred_init.describe_failure(error)
+            return True
+        if isinstance(error, torch.OutOfMemoryError) and not self.uses_cpu:
+            self.uses_cpu = True
+            return True
+        if not whole_bytes:
+            return False
+        if 0 < memory_left() < whole_bytes:
+            error.add_note(
+                "The preflight skipped the model's repeated blocks, because the full model does not fit in memory. If "
+                "that causes this error, use each block only by calling it, and return its results as tensors."
+            )
+            return False
+        self.why_not_abridged = f"{type(error).__name__}: {one_line(error)}"
+        return True
+
+    def clean_up(self) -> None:
+        super().clean_up()
+        if self._deferred is not None:  # the task may have cached some of the tensors
+            with suppress(Exception):
+                self._deferred.materialize(each for each in gc.get_objects() if issubclass(type(each), Tensor))
+            self._deferred = None
+
+
+class TooLarge(BaseException):
+    """Raised to abandon ``Task.model``. It is not an Exception, so that the task's code does not catch it."""
+
+
+@contextmanager
+def limiting_parameters(limit_bytes: int) -> Iterator[None]:
+    """Raise TooLarge once this thread has added parameters of more than ``limit_bytes`` to modules, on any device."""
+    thread = threading.get_ident()
+    seen: set[tuple[int, str]] = set()
+
+    def count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        nonlocal limit_bytes
+        if threading.get_ident() != thread or (id(module), name) in seen or nn.parameter.is_lazy(parameter):
+            return
+        seen.add((id(module), name))
+        limit_bytes -= parameter.numel() * parameter.itemsize
+        if limit_bytes < 0:
+            raise TooLarge
+
+    copy_parameter = nn.Parameter.__deepcopy__
+
+    def count_copy(parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
+        """Count the layers that are cloned, as in ``nn.TransformerEncoder``, which calls no hook."""
+        result = copy_parameter(parameter, memo)
+        count(result, "", result)
+        return result
+
+    with (
+        nn.modules.module.register_module_parameter_registration_hook(count),
+        patch.object(nn.Parameter, "__deepcopy__", count_copy),
+    ):
+        yield
+
+
+def choose_representatives(blocks: Mapping[str, nn.Module], tensor_plan: Mapping[str, str] | None) -> dict[str, str]:
+    """Map each block that can be skipped to the block that stands for it.
+
+    The first and the last of identical blocks are kept, because they border on other code. The second one stands for
+    those in between.
+
+    Args:
+        tensor_plan: The task's own plan, which may be empty, or None without tensor parallelism.
+    """
+    representatives = {}
+    for names in identical_blocks(blocks, tensor_plan or {}):
+        block = blocks[names[0]]
+        if sum(p.nbytes for p in block.parameters()) < LARGE_BYTES:
+            continue
+        # Blocks with a single Linear layer are column-parallel and row-parallel in turn.
+        is_paired = tensor_plan is not None and sum(isinstance(each, nn.Linear) for each in block.modules()) == 1
+        period = 2 if is_paired else 1
+        repeats = names[2 * period : -1]
+        for index in range(len(repeats) - len(repeats) % period):
+            representatives[repeats[index]] = names[period + index % period]
+    return representatives
+
+
+def identical_blocks(blocks: Mapping[str, nn.Module], tensor_plan: Mapping[str, str]) -> Iterator[list[str]]:
+    """Yield the names of each group of blocks that have the same parent, structure and settings."""
+    by_structure = defaultdict(list)
+    for name, block in blocks.items():
+        structure: list[object] = [summarize_names([f".{name}"])]
+        for path, module in block.named_modules(prefix=name):
+            styles = [style for pattern, style in tensor_plan.items() if fnmatchcase(path, pattern)]
+            structure.append((path.removeprefix(name), type(module), len(list(hooks_of(module))), *styles))
+        for path, tensor in all_tensors(block):
+            structure.append((path, tensor.shape, tensor.dtype, tensor.requires_grad))
+        by_structure[tuple(structure)].append(name)
+
+    for names in by_structure.values():
+        settings = [settings_of(blocks[name]) for name in names]
+        keys = {key for each in settings for key in each}
+        # A value that differs in every block is its index, or derived from it, like a drop-path rate.
+        compared = [key for key in keys if len({each.get(key) for each in settings}) < len(names)]
+        by_settings = defaultdict(list)
+        for name, each in zip(names, settings, strict=True):
+            by_settings[tuple(map(each.get, compared))].append(name)
+        yield from by_settings.values()
+
+
+def settings_of(block: nn.Module) -> dict[tuple[str, str], object]:
+    return {
+        (path, key): value
+        for path, module in block.named_modules()
+        for key, value in vars(module).items()
+        if isinstance(value, PLAIN)
+    }

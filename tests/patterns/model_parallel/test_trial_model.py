@@ -1,0 +1,225 @@
+"""The preflight finds the same facts with a few blocks of a model as with all of them."""
+
+import functools
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import weft
+from weft.driver.request import make_config
+from weft.errors import Incompatible, TaskError
+from weft.patterns.model_parallel import trial_model
+from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.preflight.trial import preflight
+
+WIDTH = 128
+PATTERNS = {
+    "sharded": weft.Sharded(),
+    "tensor": weft.Tensor(),
+    "sequence": weft.Tensor(sequence=True),
+    "pipeline": weft.Pipeline(),
+}
+
+
+class Block(nn.Module):
+    def __init__(self, index, recomputes=False):
+        super().__init__()
+        self.index = index
+        self.recomputes = recomputes
+        self.norm = nn.LayerNorm(WIDTH)
+        self.mlp = nn.Sequential(nn.Linear(WIDTH, 256), nn.Tanh(), nn.Linear(256, WIDTH))
+        self.register_buffer("calls", torch.zeros(()))
+
+    def forward(self, x):
+        self.calls += self.training
+        y = self.norm(x)
+        return x + (checkpoint(self.mlp, y, use_reentrant=False) if self.recomputes else self.mlp(y))
+
+
+def stack(make=Block, depth=8):
+    return nn.Sequential(*map(make, range(depth)))
+
+
+MODELS = {
+    "residual": stack,
+    "alternating": lambda: stack(lambda index: Block(index, recomputes=index % 2 == 0)),
+    "half frozen": lambda: stack(lambda index: Block(index).requires_grad_(index >= 4)),
+    "linear": lambda: stack(lambda index: nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()), depth=10),
+    "cloned": lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(WIDTH, 2, 256, 0.0, batch_first=True), 6),
+}
+
+
+class Deep(weft.Task):
+    def __init__(self, name: str = "residual"):
+        self.name = name
+
+    def model(self):
+        return MODELS[self.name]()
+
+    def data(self):
+        rows = list(torch.randn(20, 4, WIDTH))
+        return rows[:16], rows[16:]
+
+    def loss(self, model, batch):
+        return model(batch).square().mean()
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.1, momentum=0.9)
+
+
+@pytest.fixture
+def facts_of(monkeypatch):
+    monkeypatch.setattr(stage_profiler, "MAX_PASSES", 2)
+
+    def run(task, pattern="sharded", whole_bytes=600_000):
+        monkeypatch.setattr(trial_model, "MAX_WHOLE_BYTES", whole_bytes)
+        config = make_config(Deep(), PATTERNS[pattern], "local", {}, {}, 8, 2, partition="shuffle")
+        return preflight(task, PATTERNS[pattern], config)
+
+    return run
+
+
+def comparable(value):
+    """Drop timings and the state of the machine, and sort lists."""
+    if isinstance(value, dict):
+        ignored = ("_s", "memory_left", "skipped_blocks", "process_bytes")
+        return {key: comparable(item) for key, item in value.items() if not key.endswith(ignored)}
+    return sorted(map(comparable, value), key=str) if isinstance(value, list) else value
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "skipped"),
+    [
+        *(("residual", pattern, 5) for pattern in PATTERNS),
+        ("alternating", "tensor", 2),
+        ("half frozen", "tensor", 2),
+        ("linear", "sharded", 7),
+        ("cloned", "sharded", 3),
+    ],
+)
+def test_the_facts_equal_those_of_the_full_model(facts_of, name, pattern, skipped):
+    full = facts_of(Deep(name), pattern, whole_bytes=1 << 40)
+    abridged = facts_of(Deep(name), pattern)
+    assert (full.sharding.skipped_blocks, abridged.sharding.skipped_blocks) == (0, skipped)
+    assert [(p.name, p.shape) for p in abridged.params] == [(n, p.shape) for n, p in MODELS[name]().named_parameters()]
+    assert comparable(msgspec.to_builtins(abridged)) == comparable(msgspec.to_builtins(full))
+
+
+def test_pairs_that_span_blocks_stay_pairs(facts_of):
+    facts = facts_of(Deep("linear"), "tensor")
+    assert facts.sharding.skipped_blocks == 4
+    assert [facts.tensor.styles[f"{index}.0"] for index in range(8)] == ["column", "row"] * 4
+
+
+def test_the_memory_does_not_grow_with_the_depth(facts_of):
+    held = set()
+
+    class Deeper(Deep):
+        def model(self):
+            return stack(depth=50)
+
+        def loss(self, model, batch):
+            held.add(sum(p.numel() for p in model.parameters() if p.dim() == 2))
+            return super().loss(model, batch)
+
+    facts_of(Deeper())
+    assert held == {3 * 2 * 256 * WIDTH}
+
+
+def test_mistakes_are_still_found(facts_of):
+    class Summed(Deep):
+        def loss(self, model, batch):
+            return model(batch).square().sum()
+
+    class Penalized(Deep):
+        def loss(self, model, batch):
+            return super().loss(model, batch) + model[4].mlp[0].weight.square().sum()
+
+    class Hooked(Deep):
+        def model(self):
+            model = stack()
+            model[4].mlp[0].weight.register_hook(torch.sign)
+            return model
+
+    assert "is a sum over the examples" in facts_of(Summed()).about_loss
+    with pytest.raises(TaskError, match=r"'4\.mlp\.0\.weight' outside"):
+        facts_of(Penalized())
+    with pytest.raises(Incompatible, match="gradient hook"):
+        facts_of(Hooked())
+
+
+def test_a_task_that_needs_every_block_gets_the_full_model(facts_of, monkeypatch):
+    class Reversed(Deep):
+        def loss(self, model, batch):
+            return super().loss(model[::-1], batch)
+
+    sharding = facts_of(Reversed(), "tensor").sharding
+    assert sharding.skipped_blocks == 0
+    assert "order" in sharding.why_not_abridged
+    monkeypatch.setattr(trial_model, "memory_left", lambda: 1)
+    with pytest.raises(NotImplementedError, match="does not fit in memory"):
+        facts_of(Reversed(), "tensor")
+
+
+def fill_in_threads(model):
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(lambda p: p.data.fill_(0.01), model.parameters()))
+
+
+@pytest.mark.parametrize(
+    ("finish", "reason"),
+    [
+        (fill_in_threads, "several threads"),
+        (lambda model: float(model[0].mlp[0].weight.detach().std()), "real tensor values"),
+        (lambda model: None, "large tensors besides"),
+    ],
+    ids=["threads", "values", "cached mask"],
+)
+def test_a_model_that_cannot_be_deferred_is_built_and_then_abridged(facts_of, finish, reason):
+    mask = functools.cache(lambda: torch.ones(256, 256))
+
+    class Eager(Deep):
+        def model(self):
+            model = stack()
+            mask()
+            finish(model)
+            return model
+
+    sharding = facts_of(Eager()).sharding
+    assert reason in sharding.why_not_deferred
+    assert sharding.skipped_blocks == 5
+    assert mask().sum() == 256 * 256
+
+
+class CallsABlock(Deep):
+    def blocks(self, model):
+        return list(model)
+
+    def evaluate(self, model, batch):
+        return {"size": (model[0].mlp(batch).sum(), len(batch))}
+
+
+class CountsExamples(Deep):
+    seen = 0
+
+    def evaluate(self, model, batch):
+        self.seen += len(batch)
+        return {"seen": (torch.tensor(float(self.seen)), 1)}
+
+
+@pytest.mark.ci
+@pytest.mark.multiprocess
+def test_an_evaluation_that_fails_on_the_split_model_ends_the_run_at_once(tmp_path):
+    with pytest.raises(Incompatible, match="evaluate works on the full model"):
+        weft.run(CallsABlock(), "sharded", workers=2, batch=4, steps=3, save_every=1, run_dir=tmp_path / "run")
+    assert not list(tmp_path.rglob("*.safetensors"))
+
+
+@pytest.mark.multiprocess
+def test_the_trial_evaluation_does_not_enter_a_running_metric(tmp_path):
+    result = weft.run(CountsExamples(), "tensor", workers=2, batch=4, steps=2, run_dir=tmp_path / "run")
+    assert result.metrics["seen"] == 4
