@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,15 +13,17 @@ import msgspec
 
 from weft import events
 from weft.clusters.gateway import Call, shared_client
-from weft.comm.link import Link, SoloLink, all_gather_object
+from weft.comm.link import Link, SoloLink
 from weft.errors import CheckpointError
 from weft.job.spec import Job
 from weft.patterns.context import SafePoint
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import encode_meta
-from weft.resilience.checkpoint.writer import SLICES, PartWriter, merge_parts
+from weft.resilience.checkpoint.store import save_jointly
+from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_copies import is_disk_error
-from weft.resilience.checkpoint_files import Pieces, Staging
+from weft.resilience.checkpoint_files import Pieces
 from weft.resilience.intervals import SaveTimer
 from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
@@ -167,13 +168,9 @@ class Saver:
             return self.writer.write(parts, destination, link.rank, neighbors)
 
         @explained()
-        def commit() -> Any:
-            if link.rank != 0:
-                return None
+        def commit(written: list[checkpoint.Part]) -> Any:
             meta = encode_meta(known["meta"])
-            manifest = checkpoint.Manifest(
-                step=known["step"], world=known["world"], meta=meta, parts=merged(replies, parts)
-            )
+            manifest = checkpoint.Manifest(step=known["step"], world=known["world"], meta=meta, parts=written)
             return launcher(
                 "commit",
                 sequence=sequence,
@@ -186,8 +183,7 @@ class Saver:
         sequence = together(link, begin)[0]
         if not sequence:
             return False, None
-        replies = together(link, write)
-        return True, commit() if to_disk else together(link, commit)[0]
+        return True, write_and_commit(link, parts, write, commit, share_outcome=not to_disk)
 
     def _stop_using_memory(self, why: str) -> None:
         if self.timer is not None:
@@ -208,48 +204,3 @@ class SnapshotDestination:
     def add(self, part: checkpoint.Part, pieces: Pieces) -> checkpoint.Part:
         FileStore(lambda file: self.launcher("create", file=file)).put(part.file, (piece for _, piece in pieces))
         return part
-
-
-def together(link: Link, work: Callable[[], Any]) -> list[Any]:
-    """Return the result of ``work`` on each rank. If it raises CheckpointError on any rank, raise that on all."""
-    if link.world == 1:
-        return [work()]
-    try:
-        reply = [work(), "", True]
-    except CheckpointError as error:
-        reply = [None, f"Worker {link.rank}: {error.message}", is_disk_error(error)]
-    results, errors, by_disk = zip(*all_gather_object(link, reply), strict=True)
-    if any(errors):
-        raise CheckpointError("; ".join(filter(None, errors))) from (OSError() if all(by_disk) else None)
-    return list(results)
-
-
-def merged(replies: list[Any], parts: Parts) -> list[checkpoint.Part]:
-    written = msgspec.convert([part for own in replies for part in own], list[checkpoint.Part])
-    return merge_parts(written, parts.get(SLICES, ()))
-
-
-def save_jointly(
-    root: Path, parts: Parts, link: Link, known: dict[str, Any], writer: PartWriter, share_outcome: bool = False
-) -> checkpoint.Saved | None:
-    """Save a checkpoint to which several ranks write. The ranks must share a file system.
-
-    Rank 0 creates and commits the checkpoint and returns the result, while the other ranks return None. If a write
-    fails, every rank raises a CheckpointError that names the failed rank. Only with ``share_outcome`` do the other
-    ranks also learn of a failed commit.
-    """
-    staging = Path(together(link, lambda: str(checkpoint.begin(root, known["step"])) if link.rank == 0 else "")[0])
-    saved: list[checkpoint.Saved] = []
-    try:
-        replies = together(link, lambda: writer.write(parts, Staging(staging), link.rank))
-
-        def commit() -> None:
-            if link.rank == 0:
-                saved.append(checkpoint.commit(staging, merged(replies, parts), **known))
-
-        together(link, commit) if share_outcome else commit()
-    except BaseException:
-        if link.rank == 0:
-            shutil.rmtree(staging, ignore_errors=True)
-        raise
-    return next(iter(saved), None)

@@ -117,14 +117,20 @@ class BackgroundSaver(contextlib.ExitStack):
             self.log.on_idle()
             time.sleep(RETRY_S)
 
+    def begin_restart(self) -> None:
+        """Pause the background copies, and forget the snapshots that were lost. No worker may be running."""
+        if self.snapshots is not None:
+            self.snapshots.is_restarting = True
+            self.snapshots.refresh()
+
     def newest_step(self) -> int:
-        """Return the step of the newest snapshot or checkpoint, without verifying it. No worker may be running."""
-        snapshot = self._restorable_snapshot()
+        """Return the step of the newest snapshot or checkpoint, without verifying it."""
+        snapshot = self._newest_snapshot()
         return max([snapshot.step if snapshot else 0, *map(step_of, _readable(self.folder.checkpoints))])
 
     def newest(self) -> NewestCheckpoint | None:
-        """Return the newest snapshot or intact checkpoint, to restart from. No worker may be running."""
-        snapshot = self._restorable_snapshot()
+        """Return the newest snapshot or intact checkpoint, to restart from. Call ``begin_restart`` first."""
+        snapshot = self._newest_snapshot()
         roots = checkpoint_roots(self.folder, self.config)[: 1 if "copy" in self._problems else None]
         on_disk = [path for root in roots for path in _readable(root)[::-1]]
         skipped = []
@@ -143,13 +149,9 @@ class BackgroundSaver(contextlib.ExitStack):
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
 
-    def _restorable_snapshot(self) -> Manifest | None:
-        """Return the manifest of the newest snapshot whose files are all on connected hosts."""
-        if self.snapshots is None:
-            return None
-        self.snapshots.is_restarting = True
-        self.snapshots.refresh()
-        return self.snapshots.newest.manifest if self.snapshots.newest else None
+    def _newest_snapshot(self) -> Manifest | None:
+        snapshot = self.snapshots.newest if self.snapshots else None
+        return snapshot.manifest if snapshot else None
 
     def _start(self, writes: bool, copy_s: float) -> None:
         self._is_copy_due = False

@@ -109,10 +109,13 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
     """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
     failed = None
     for number in itertools.count():
+        planned = run.prepared
         if run.resizer is not None:
             run = dataclasses.replace(run, prepared=run.resizer.resized(run.prepared, found, run.interrupts))
-        if found and found.path == SNAPSHOT and found != run.saver.newest():
-            found = roll_back(run, "another host was lost with its part of the snapshot")
+        if found and found.path == SNAPSHOT and run.prepared is not planned:
+            run.saver.begin_restart()  # again, because waiting for hosts and planning can take long
+            if found != run.saver.newest():
+                found = roll_back(run, "another host was lost with its part of the snapshot")
         if number and found and run.prepared.facts.unsaved:
             run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
         attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
@@ -120,6 +123,7 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
         if failed is not None:
             found = prepare_restart(run, failed)
         elif attempt.is_restarting and not run.is_over:
+            run.saver.begin_restart()
             found = run.saver.newest()
         else:
             break
@@ -136,6 +140,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     resizer = run.resizer
     workers = run.prepared.config.workers
     log_failure(failed, run.folder, log)
+    run.saver.begin_restart()
 
     # Missing data on another host is a mistake in the setup, which a restart cannot fix.
     first = failed.culprit

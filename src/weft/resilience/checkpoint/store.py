@@ -8,14 +8,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
 
+from weft.comm.link import Link, SoloLink
 from weft.errors import CheckpointError, ConfigError
-from weft.resilience.checkpoint.parts import describe_file
-from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
+from weft.resilience.checkpoint.joint_save import together, write_and_commit
+from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode_meta
 from weft.resilience.checkpoint.stored_tensor import StoredSlice, StoredTensor
+from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_files import PartReader, Staging, folder_store, problems_of, verified_manifest
 from weft.resilience.checkpoint_folder import (
     Manifest,
@@ -71,24 +74,35 @@ def save(
         save(run / "checkpoints", {"worker-0": {"model": model.state_dict()}}, step=300, world=1, meta={"epoch": 2})
     """
     start = time.perf_counter()
-    encoded = {name: encode(name, state) for name, state in parts.items()}
     _check(list(parts), meta, keep)
-    staging = begin(root, step)
-    try:
-        written = [
-            Staging(staging).add(*describe_file(name, tree, tensors)) for name, (tree, tensors) in encoded.items()
-        ]
-        saved = commit(staging, written, step=step, world=world, meta=meta, keep=keep, spare=spare)
-    except BaseException:
-        shutil.rmtree(staging, ignore_errors=True)
-        raise
+    known = {"step": step, "world": world, "meta": meta, "keep": keep, "spare": spare}
+    saved = save_jointly(root, parts, SoloLink(), known, PartWriter())
+    assert saved is not None
     return replace(saved, seconds=time.perf_counter() - start)
+
+
+def save_jointly(
+    root: Path,
+    parts: Mapping[str, State],
+    link: Link,
+    known: dict[str, Any],
+    writer: PartWriter,
+    share_outcome: bool = False,
+) -> Saved | None:
+    """Save a checkpoint from ranks that share a file system. See ``write_and_commit``, and ``commit`` for ``known``."""
+    staging = Path(together(link, lambda: str(begin(root, known["step"])) if link.rank == 0 else "")[0])
+    write = partial(writer.write, parts, Staging(staging), link.rank)
+    try:
+        return write_and_commit(link, parts, write, partial(commit, staging, **known), share_outcome)
+    except BaseException:
+        if link.rank == 0:
+            shutil.rmtree(staging, ignore_errors=True)
+        raise
 
 
 def write_part(staging: Path, name: str, state: State) -> Part:
     """Write ``state`` durably to ``staging/NAME.safetensors``. Raise CheckpointError as ``save`` does."""
-    check_name(name)
-    return Staging(staging).add(*describe_file(name, *encode(name, state)))
+    return PartWriter().write({name: state}, Staging(staging), rank=0)[0]
 
 
 def commit(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +31,8 @@ from weft.patterns.training.optimizers.optimizer_state import (
 from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.patterns.training.saved_tensors import place_like
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint.store import save_jointly
 from weft.resilience.checkpoint.writer import PartWriter
-from weft.runtime.checkpointing import save_jointly
 from weft.runtime.resuming import saving_pattern
 from weft.scripts.attached.loader import PreparedLoader
 from weft.scripts.attached.lockstep import Call
@@ -76,6 +77,12 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
     return named
 
 
+@cache
+def writer_for(frozen: tuple[str, ...]) -> PartWriter:
+    """Return the same writer for each save, because it learns which of the ``frozen`` parameters change."""
+    return PartWriter(frozen)
+
+
 def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any]) -> None:
     """Save a checkpoint. All workers must call this together and share a file system."""
     link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
@@ -108,7 +115,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
             "events": events.VERSION,
         }
         known = {"step": step, "world": link.world, "meta": meta, "keep": config.keep}
-        writer = PartWriter(frozen=[name for name, p in training.model.named_parameters() if not p.requires_grad])
+        writer = writer_for(tuple(name for name, p in training.model.named_parameters() if not p.requires_grad))
         saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known, writer)
     finally:
         training.after_checkpoint()

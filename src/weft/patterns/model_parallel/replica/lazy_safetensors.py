@@ -21,9 +21,10 @@ import torch
 from torch import Tensor
 
 from weft.errors import TaskError
-from weft.machine.linux import read_into
+from weft.machine.linux import descriptor_path
 from weft.resilience.checkpoint.state import DTYPE_OF
 from weft.resilience.checkpoint.stored_tensor import bytes_of
+from weft.storage.stores import FileStore
 
 LENGTH_BYTES = 8  # a file starts with the length of its JSON header
 NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"  # makes transformers load in the calling thread, the only one that is recorded
@@ -102,12 +103,10 @@ class LazyFile:
         return {name: self.get_tensor(name) for name in self.offset_keys()}
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
-        while buffer:  # one call reads at most 2 GB
-            count = read_into(self._fd, buffer, offset)
-            if count == 0:
-                raise self._damaged()
-            buffer = buffer[count:]
-            offset += count
+        try:
+            FileStore(str).read_into(descriptor_path(self._fd), offset, buffer)
+        except OSError as error:
+            raise self._damaged() from error
 
     def _damaged(self) -> TaskError:
         return TaskError(
