@@ -35,12 +35,15 @@ def early_memory(logs):
     return max(int(line) for log in logs for line in log.read_text().split()[1:5])
 
 
-def holds_snapshot(pid):
-    for fd in Path(f"/proc/{pid}/fd").iterdir():
+def snapshot_sizes(*processes):
+    sizes = set()
+    for process in processes:
         with contextlib.suppress(FileNotFoundError):
-            if "weft-snapshot" in os.readlink(fd):
-                return True
-    return False
+            for fd in Path(f"/proc/{process.pid}/fd").iterdir():
+                with contextlib.suppress(FileNotFoundError):
+                    if "weft-snapshot" in os.readlink(fd):
+                        sizes.add(fd.stat().st_size)
+    return sizes
 
 
 @pytest.mark.timeout(900)
@@ -67,7 +70,7 @@ def test_a_restart_moves_no_tensor_and_the_second_host_may_be_lost(hosts, patter
     run.wait_until(lambda: len(set(gates.glob("loss-*")) - known) == 2)
     moved = network_bytes(b) - before
     assert 5_000 < moved < 200_000  # the manifest and the random state; the smallest shard of a weight has 524 kB
-    assert not holds_snapshot(run.process.pid)
+    assert not snapshot_sizes(run.process)
     (gates / "loss").unlink()
 
     run.train()
@@ -85,3 +88,30 @@ def test_a_restart_moves_no_tensor_and_the_second_host_may_be_lost(hosts, patter
     assert min(restarts) > 0
     torch.testing.assert_close(final_parameters(run.folder), train_plainly(Wide(width), step_in(run.folder)))
     assert_clean(a)
+
+
+@pytest.mark.timeout(600)
+def test_a_restart_reads_the_shards_of_a_lost_host_from_their_mirror(hosts):
+    a, b, _ = hosts
+    shutil.copy(wide_task.__file__, a.path("wide.py"))
+    run = Run(a, f"--hosts a,b -p sharded --steps 100000 -t width=129 -t gates={a.base}", task="wide.py")
+    run.train(1)
+
+    # A file in place of the folder leaves no checkpoint to restart from.
+    blocked = run.folder / "checkpoints"
+    shutil.rmtree(blocked, ignore_errors=True)
+    blocked.touch()
+    # The width is odd, so the file with b's shards has a size of its own.
+    run.wait_until(lambda: max(snapshot_sizes(*b.processes()), default=0) in snapshot_sizes(*a.processes()) - {0})
+    run.train(20)
+    (a.base / "init").touch()  # holds the new plan, which needs the folder
+    b.destroy()
+    run.wait_until(lambda: run.events("restarted"))
+    blocked.unlink()
+    (a.base / "init").unlink()
+
+    run.train(1)
+    assert run.events("restarted")[-1]["from_step"] > 0
+    run.process.send_signal(signal.SIGINT)
+    run.finish(130)
+    torch.testing.assert_close(final_parameters(run.folder), train_plainly(Wide(129), step_in(run.folder)))

@@ -22,6 +22,7 @@ from weft.resilience import checkpoint
 
 TOKENS = torch.arange(72).reshape(12, 6) % 61
 SIZES = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
+CHANGED_BASES = ("from-config", "resized", "unfrozen", "merged", "configured", "replicated")
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}
 
 
@@ -130,6 +131,12 @@ def adapted(kind: str, source: str) -> Any:
         config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
     if kind == "resized":
         model.resize_token_embeddings(70)
+    if kind == "replicated":
+        config.layer_replication = [(0, 1), (0, 2)]
+    if kind == "merged":
+        model = peft.get_peft_model(model, peft.LoraConfig(init_lora_weights=False)).merge_and_unload()
+    if kind == "configured":
+        model = type(model).from_pretrained(source, rms_norm_eps=0.01)
     if kind == "add_adapter":
         model.add_adapter(config)
         return model
@@ -142,7 +149,7 @@ def adapted(kind: str, source: str) -> Any:
     ("kind", "settings"),
     [
         pytest.param("lora", {}, marks=pytest.mark.ci),
-        *(full(kind, {}) for kind in ("dora", "prompt", "add_adapter", "from-config", "resized", "unfrozen")),
+        *(full(kind, {}) for kind in ("dora", "prompt", "add_adapter", *CHANGED_BASES)),
         split("lora", "sharded"),
         split("lora", "pipeline"),
     ],
@@ -153,8 +160,11 @@ def test_adapter_loads_in_peft(kind: str, settings: dict[str, Any], tmp_path: Pa
     trained.save_pretrained("expected", save_embedding_layers=False)
     weft.export("run", "huggingface", "out")
     torch.testing.assert_close(weights_in("out"), weights_in("expected"), rtol=0, atol=0)
-    assert Path("out/base").exists() == (kind in ("from-config", "resized", "unfrozen"))
+    assert Path("out/base").exists() == (kind in CHANGED_BASES)
     assert_loads_as("out", trained)
+    language_model().save_pretrained("other")
+    with pytest.raises(ConfigError, match="holds another model"):
+        weft.export("run", "huggingface", "other", force=True)
 
 
 class Wrapper(nn.Module):

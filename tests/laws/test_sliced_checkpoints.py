@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 import torch
+from tests.support.command_line import weft_command
 from tests.support.joining import events_of
 from tests.support.tiers import rest_full
 from tests.support.wide_task import Wide, train_plainly
@@ -32,3 +33,28 @@ def test_a_frozen_model_is_stored_once_and_resumes_under_another_layout(tmp_path
     (copy / "result.json").unlink()
     assert weft.resume(copy, task=task, pattern=LAYOUTS[(first + 1) % len(LAYOUTS)]).resumed_at == 3
     torch.testing.assert_close(final_parameters(copy), train_plainly(task, 4), atol=1e-7, rtol=0)
+
+
+TEACHER_SCRIPT = """
+import torch, weft
+run = weft.attach()
+model = torch.nn.Sequential(*(torch.nn.Linear(200, 200).requires_grad_(k == 2) for k in range(3)))
+optimizer = torch.optim.SGD(model[2].parameters(), lr=0.01)
+teacher = model[1].bias
+model, optimizer, loader = run.prepare(model, optimizer, torch.utils.data.DataLoader(torch.ones(6, 200), batch_size=2))
+for batch in loader:
+    optimizer.zero_grad()
+    model(batch).mean().backward()
+    optimizer.step()
+    teacher.mul_(0.9)
+    run.save()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_a_script_stores_its_base_once_although_another_frozen_tensor_changes(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(TEACHER_SCRIPT)
+    weft_command("launch", "--workers", "1", "--run-dir", str(tmp_path / "run"), str(script), check=True)
+    assert len(list(tmp_path.glob("run/checkpoints/frozen/*"))) == 1

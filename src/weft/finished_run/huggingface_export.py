@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import re
 import tempfile
+import zlib
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,11 +15,12 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from weft.errors import CheckpointError, Incompatible
+from weft.errors import CheckpointError, ConfigError, Incompatible
 from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
-from weft.finished_run.tensor_files import write_safetensors
+from weft.finished_run.tensor_files import read_safetensors, write_safetensors
 from weft.patterns.training.huggingface_meta import META_KEY, Pretrained, plain_key
 from weft.resilience.checkpoint import Checkpoint, StoredTensor
+from weft.resilience.checkpoint.stored_tensor import bytes_of
 
 SHARD_BYTES = 5 * 10**9
 BASE_FOLDER = "base"
@@ -26,6 +29,7 @@ OTHER_TENSORS = "other_tensors.safetensors"
 MODEL_FILES = re.compile(
     r"(model(-\d+-of-\d+)?|adapter_model|other_tensors)\.safetensors(\.index\.json)?|(adapter|generation)_config\.json"
 )
+PEFT_WRAPPERS = re.compile(r"\.(base_layer|original_module|token_adapter)(?=\.)")
 
 State = Mapping[str, StoredTensor]
 
@@ -110,20 +114,28 @@ class FolderWriter:
             write_json(folder / "generation_config.json", json.loads(model.generation_config))
 
     def _write_adapters(self, folder: Path, model: Pretrained, state: State, base_path: Path) -> None:
+        why_base_needed = model.why_base_needed or why_base_differs(model, state)
+        output = base_path.parent.resolve()
+        if (output / "config.json").exists() and (why_base_needed or output != source_folder(model)):
+            raise ConfigError(
+                f"{str(output)!r} holds another model, which from_pretrained would use as the adapter's base. "
+                "Choose another output folder."
+            )
         for name, adapter in model.adapters.items():
             target = folder if name == "default" or len(model.adapters) == 1 else folder / name
             # Non-persistent buffers are not in the checkpoint.
             tensors = {saved: state[key] for saved, key in adapter.keys.items() if key in state}
             self._write_tensors(target / "adapter_model.safetensors", tensors)
             config = json.loads(adapter.config)
-            if model.why_base_needed:
+            if why_base_needed:
                 config |= {"base_model_name_or_path": str(base_path.absolute()), "revision": None}
                 if "init_lora_weights" in config:
                     config["init_lora_weights"] = True  # methods such as PiSSA would modify the base a second time
+                config.pop("layer_replication", None)  # the base already has the replicated layers
             write_json(target / "adapter_config.json", config)
-        if model.why_base_needed:
+        if why_base_needed:
             self._write_model(folder / BASE_FOLDER, model, base_state(model, state))
-            self.warnings.append(f"The adapter needs the base model in {base_path}, because {model.why_base_needed}.")
+            self.warnings.append(f"The adapter needs the base model in {base_path}, because {why_base_needed}.")
 
     def _write_tensors(self, path: Path, tensors: Mapping[str, Any], weights: SavedWeights | None = None) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -152,13 +164,52 @@ def below(prefix: str, state: State) -> State:
 def base_state(model: Pretrained, state: State) -> State:
     """Return the state of the base model, under the keys that it had before peft wrapped its layers."""
     return {
-        re.sub(r"\.(base_layer|original_module|token_adapter)(?=\.)", "", key): tensor
+        PEFT_WRAPPERS.sub("", key): tensor
         for key, tensor in below(model.base_prefix, state).items()
         if not any(
             name in key.split(".") and model.base_prefix + key in adapter.keys.values()
             for name, adapter in model.adapters.items()
         )
     }
+
+
+def source_folder(model: Pretrained) -> Path | None:
+    """Return the folder of the base model that the adapters name, if it is on this host."""
+    config = json.loads(next(iter(model.adapters.values())).config)
+    try:
+        file = importlib.import_module("transformers.utils").cached_file(
+            config["base_model_name_or_path"], "config.json", revision=config.get("revision"), local_files_only=True
+        )
+    except (ImportError, OSError, ValueError):
+        return None
+    return Path(file).parent.resolve() if file else None
+
+
+def why_base_differs(model: Pretrained, state: State) -> str:
+    """Name a tensor of the base model that is neither in its original files nor in an adapter, or return "".
+
+    Tensors are matched by their content, because ``from_pretrained`` renames many of them.
+    """
+    source = source_folder(model)
+    files = list(source.glob("model*.safetensors")) if source else []
+    if not files or not model.is_builtin:
+        return ""
+    try:
+        weights = SavedWeights(model, base_state(model, state))
+        dtypes = {tensor.dtype for tensor in weights.tensors.values()}
+        originals = (tensor for file in files for tensor in read_safetensors(file))
+        checksums = {zlib.crc32(bytes_of(tensor.to(dtype))) for tensor in originals for dtype in dtypes}
+    except (Incompatible, OSError, KeyError, ValueError):  # for example, a quantized model cannot be compared
+        return ""
+
+    skipped = set(weights.unexpected)
+    for adapter in model.adapters.values():
+        skipped.update(PEFT_WRAPPERS.sub("", name).removeprefix("base_model.model.") for name in adapter.keys)
+    skipped.update(name.removeprefix("base_model.") for name in list(skipped))  # prompt learning has this prefix
+    for name in weights.tensors:
+        if not skipped.issuperset(weights.sources[name]) and zlib.crc32(bytes_of(weights.read(name))) not in checksums:
+            return f"its tensor {name!r} was modified or newly initialized"
+    return ""
 
 
 def split_into_shards(tensors: Mapping[str, Tensor]) -> dict[str, dict[str, Tensor]]:

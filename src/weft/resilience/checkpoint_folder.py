@@ -74,7 +74,8 @@ def is_frozen(file: str) -> bool:
 def path_of(checkpoint: Path, file: str) -> Path:
     """Return the path of a checkpoint's file. A new frozen file stays in the staging folder until the commit."""
     if is_frozen(file) and not os.path.exists(checkpoint / file):
-        return checkpoint.parent / FROZEN / file
+        shared = checkpoint.parent / FROZEN / file
+        return shared if os.path.exists(shared) else checkpoint.resolve().parent / FROZEN / file  # for a link or "."
     return checkpoint / file
 
 
@@ -134,6 +135,9 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
         raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
     root, path = staging.parent, _free_name(staging.parent, step)
     with writing(path, len(data)):
+        for part in parts:
+            if is_frozen(part.file):
+                path_of(staging, part.file).stat()  # another writer may have pruned it
         written = [part for part in parts if path_of(staging, part.file).parent == staging]
         frozen = [part.file for part in written if is_frozen(part.file)]
         if frozen:

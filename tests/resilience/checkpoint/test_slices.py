@@ -145,3 +145,20 @@ def test_a_frozen_file_is_replaced_if_damaged_and_deleted_once_unused(tmp_path):
     save_model(tmp_path, PartWriter(["base"]), 2, base=torch.ones(9))
     save_model(tmp_path, PartWriter(["base"]), 3, base=torch.zeros(9))
     assert not file.exists()
+
+
+def test_frozen_files_are_found_through_a_link_and_from_inside_the_checkpoint(tmp_path, monkeypatch):
+    path = save_model(tmp_path / "run", PartWriter(["base"]), 1, base=torch.ones(9))
+    (tmp_path / "best").symlink_to(path)
+    monkeypatch.chdir(path)
+    assert checkpoint.verify(tmp_path / "best") == checkpoint.verify(Path()) == []
+
+
+def test_a_checkpoint_that_lost_a_file_before_its_commit_replaces_no_other(tmp_path):
+    first = save_model(tmp_path, PartWriter(), 1, base=torch.ones(9))
+    staging = checkpoint.begin(tmp_path, 2)
+    written = PartWriter(["base"]).write({"worker-0": {"model": {"base": torch.ones(9)}}}, Staging(staging), 0)
+    next(staging.glob("frozen-*")).unlink()
+    with pytest.raises(CheckpointError):
+        checkpoint.commit(staging, written, step=2, world=1, meta={}, keep=1)
+    assert checkpoint.list_checkpoints(tmp_path) == [first]

@@ -7,6 +7,7 @@ parameter values, so it also works on one worker's part of a split model.
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterator
 from typing import Annotated, Any
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 META_KEY = "huggingface"
+INCIDENTAL_SETTINGS = re.compile(r"^_|^output_|drop|dtype|_token_id$|use_cache|architectures|problem_type|quantization")
 #: A module or adapter name. These become folder names, so they must not lead out of the exported folder.
 Name = Annotated[str, msgspec.Meta(pattern=r"^(?!\.)[^/\x00]*$")]
 
@@ -135,6 +137,15 @@ def adapter_keys(model: Any, adapter: str) -> dict[str, str]:
     return {prefix + name: key_of[id(tensor)] for name, tensor in saved.items()}
 
 
+def settings_of(config: Any) -> dict[str, Any]:
+    """Return the fields of a transformers config that can affect the model's output in evaluation mode."""
+
+    def relevant(fields: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in fields.items() if not INCIDENTAL_SETTINGS.search(name)}
+
+    return dict(json.loads(config.to_json_string(use_diff=False), object_hook=relevant))
+
+
 def why_base_needed(base: Any, described: Pretrained) -> str:
     """Return why ``base`` differs from the model that its adapters name, or "" if no difference is known."""
     try:
@@ -145,8 +156,10 @@ def why_base_needed(base: Any, described: Pretrained) -> str:
         original = base.config  # a revision other than the default may be the only one in the cache
     if original is None:
         return "it was not loaded with from_pretrained"
-    if len({getattr(each.get_text_config(), "vocab_size", None) for each in (original, base.config)}) > 1:
-        return "its vocabulary was resized"
+    before = settings_of(original)
+    for name, value in settings_of(base.config).items():
+        if before.get(name, value) != value:
+            return f"its setting {name!r} was changed"
 
     changing = [name for name, p in base.named_parameters() if p.requires_grad]
     changing += [name for name, _ in base.named_buffers() if name.endswith("running_mean")]
