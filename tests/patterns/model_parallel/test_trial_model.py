@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.driver.request import make_config
-from weft.errors import Incompatible, TaskError
+from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.patterns.model_parallel import trial_model
 from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.preflight.trial import preflight
@@ -86,7 +86,7 @@ def facts_of(monkeypatch):
 def comparable(value):
     """Drop timings and the state of the machine, and sort lists."""
     if isinstance(value, dict):
-        ignored = ("_s", "memory_left", "skipped_blocks", "process_bytes")
+        ignored = ("_s", "memory_left", "skipped_blocks", "limits")
         return {key: comparable(item) for key, item in value.items() if not key.endswith(ignored)}
     return sorted(map(comparable, value), key=str) if isinstance(value, list) else value
 
@@ -214,7 +214,7 @@ class CountsExamples(Deep):
 @pytest.mark.ci
 @pytest.mark.multiprocess
 def test_an_evaluation_that_fails_on_the_split_model_ends_the_run_at_once(tmp_path):
-    with pytest.raises(Incompatible, match="evaluate works on the full model"):
+    with pytest.raises(MemberFailed, match="evaluate works on the full model"):
         weft.run(CallsABlock(), "sharded", workers=2, batch=4, steps=3, save_every=1, run_dir=tmp_path / "run")
     assert not list(tmp_path.rglob("*.safetensors"))
 

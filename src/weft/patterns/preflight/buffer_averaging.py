@@ -45,9 +45,9 @@ def buffer_averaging_warning(
     if not found:
         return ""
     return (
-        f"Training writes to buffer {describe_buffers(model, found)} of {type(task).__name__}'s model. Workers average their "
-        "copies (or take the maximum of integers), which differs from a single process here. Averaging suits a "
-        "running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
+        f"Training writes to buffer {describe_buffers(model, found)} of {type(task).__name__}'s model. Workers "
+        "average their copies (or take the maximum of integers), which differs from a single process here. Averaging "
+        "suits a running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
     )
 
 
@@ -71,8 +71,8 @@ def microbatch_buffer_warning(
     if not found:
         return ""
     return (
-        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, found)} in each forward pass, which here "
-        "means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
+        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, found)} in each forward pass, "
+        "which here means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
 
 
