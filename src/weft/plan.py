@@ -66,6 +66,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     test_examples: int
     dtype: str
     members: list[MemberPlan]
+    host_memory: dict[str, int] = {}  # predicted bytes of main memory on the first host, by purpose
     links: list[LinkPlan]
     step: StepPlan | None = None  # None if the pattern does not predict its step time
     checkpoints: str  # the checkpoint policy, as text

@@ -31,13 +31,14 @@ from weft.tools.comparison import page, table
 @pytest.mark.parametrize(
     ("pattern", "gpu_mb", "host_mb", "has_servers", "said", "certain"),
     [
-        ("allreduce", 600, 1, False, None, None),  # neither the other workers nor main memory count
-        ("allreduce", 0, 1, False, None, None),
+        ("allreduce", 600, 2200, False, None, None),  # the other workers do not count
+        ("allreduce", 600, 1000, False, "this machine's processes", False),  # the model is staged in main memory
+        ("allreduce", 0, 2200, False, None, None),
         ("allreduce", 400, 9999, False, "of its GPU's memory is free. Use a smaller --batch", False),
         ("allreduce", 300, 9999, False, "--pattern sharded (each worker holds one shard), more GPUs", True),
         ("ps", 600, 9999, True, None, None),
-        ("ps", 600, 300, True, "Main memory may run out: the servers", False),
-        ("ps", 600, 300, False, None, None),
+        ("ps", 600, 1700, True, "this machine's processes", False),
+        ("ps", 600, 1700, False, None, None),
     ],
 )
 def test_workers_need_gpu_memory_and_servers_main_memory(pattern, gpu_mb, host_mb, has_servers, said, certain):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from collections.abc import Collection
 from itertools import pairwise
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file, load_model
+from tests.support.facts import limit_free_memory
 from tests.support.parameter_server import WithAdafactor
 from tests.support.reference import Augmented, Regression, distance, seed, train_local_sgd, train_reference
 from tests.support.split import Compressible, WithDropout
@@ -38,7 +38,6 @@ from weft import (
 )
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
-from weft.driver.planning.memory import memory_shortage
 from weft.driver.request import make_config
 from weft.driver.resume_request import with_pattern
 from weft.errors import CheckpointError, ConfigError, Incompatible, MemberFailed, UnknownName
@@ -580,8 +579,7 @@ def test_insufficient_memory_is_rejected_and_the_run_stays_resumable(
     stop(run_dir, AllReduce(), 2, Regression(), **INPROCESS)
     before = (run_dir / "config.json").read_bytes()
     with monkeypatch.context() as patch:
-        module = sys.modules[memory_shortage.__module__]  # weft.driver has a function of this name
-        patch.setattr(module, "memory_shortage", lambda each, n, left, split: memory_shortage(each, n, 99, split))
+        limit_free_memory(patch, 99)
         with pytest.raises(ConfigError, match="99 B of memory is free. Use --pattern sharded .* or a smaller model"):
             weft.resume(run_dir, task=Regression(), workers=3)
     assert (run_dir / "config.json").read_bytes() == before

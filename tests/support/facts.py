@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+import pytest
+
+from weft.driver.planning.memory import shortage_of
 from weft.patterns.facts import Facts, ItemFact, OptimizerFacts, ParamFact, PipelineFacts, ShardingFacts, TensorFacts
 
 MB = 1 << 20
@@ -76,3 +80,12 @@ def facts_of(
             items=items, uses=uses, made_of=[0] * NUM_BLOCKS, examples=1, microbatches=microbatches
         )
     return Facts(**known | changes)
+
+
+def limit_free_memory(patch: pytest.MonkeyPatch, nbytes: int) -> None:
+    """Make the launcher check a run against ``nbytes`` of free memory."""
+
+    def limited(pattern: Any, facts: Facts, *rest: Any) -> Any:
+        return shortage_of(pattern, msgspec.structs.replace(facts, memory_left=nbytes), *rest)
+
+    patch.setattr("weft.driver.planning.prepare.shortage_of", limited)

@@ -40,7 +40,8 @@ class Saving:
             return text
         often = format_seconds(blocking_interval_s(estimated_cost_s(self.nbytes, self.in_memory), self.in_memory))
         if not self.in_memory:
-            return f"about every {often}, which a failure can lose (snapshots do not fit in memory); also {text}"
+            why = f"{format_bytes(self.host_bytes)} of snapshots do not fit in memory"
+            return f"on disk about every {often}, which a failure can lose ({why}); also {text}"
         rarely = format_seconds(round(background_interval_s(estimated_cost_s(self.nbytes, False))))
         return (
             f"in memory ({format_bytes(self.host_bytes)}) about every {often}, which a worker's failure can lose; on "
@@ -70,7 +71,8 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
     host_bytes = snapshot_bytes(config, facts, pattern, nbytes)
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
-    in_memory = has_launcher and (not facts.memory_left or used_bytes + host_bytes <= facts.memory_left)
+    room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)
+    in_memory = has_launcher and host_bytes <= room
     if config.save_every is not None:
         return Saving(config.save_every, False, in_memory, nbytes, host_bytes)
     period, longest = recovery.sync_period(facts, config), recovery.longest_save_interval(total_steps)

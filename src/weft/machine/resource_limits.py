@@ -7,14 +7,16 @@ and v2 has a single one. A machine may use both.
 
 from __future__ import annotations
 
+import os
 import re
+import resource
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import psutil
 
-from weft.machine.linux import allowed_cpus
+from weft.machine.linux import allowed_cpus, memory_file
 
 ROOT = Path("/")
 
@@ -33,6 +35,20 @@ def memory_left(root: Path = ROOT) -> int:
     """Return the number of bytes that can still be allocated before the kernel kills a process."""
     left = int(psutil.virtual_memory().available)
     return max(0, min([left, *(room for group in _groups("memory", root) if (room := _room(group)) is not None)]))
+
+
+class MemoryLimits(NamedTuple):
+    """Limits that apply however much memory is free. 0 means no limit."""
+
+    process_bytes: int = 0  # RLIMIT_DATA, which counts a process's private memory
+    snapshot_bytes: int = 0  # the free space for in-memory files, if they fall back to the temporary folder
+
+
+def memory_limits() -> MemoryLimits:
+    with open(memory_file("weft-probe"), "rb") as file:
+        space = os.fstatvfs(file.fileno())  # a memfd reports no blocks
+    process_bytes = max(0, resource.getrlimit(resource.RLIMIT_DATA)[0])  # RLIM_INFINITY is -1
+    return MemoryLimits(process_bytes, space.f_bavail * space.f_frsize)
 
 
 class _Group(NamedTuple):

@@ -11,6 +11,7 @@ import msgspec
 from weft.config import PipelineChoice
 from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
+from weft.machine.resource_limits import MemoryLimits
 from weft.utils.run_origin import Sample
 
 
@@ -234,6 +235,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
     cores: float = 1.0  # the usable cores of a host, divided by the threads per worker
     memory_left: int = 0  # free bytes of this machine or container before any worker starts; 0 if unknown
+    limits: MemoryLimits = MemoryLimits()
     gpu_memory_left: int = 0  # free bytes on the first worker's GPU; 0 if unknown or the run is on CPUs
     step_s: float = 0.0  # the time of a step on one local batch, without communication; 0 if not measured
     optimizer_s: float = 0.0  # the optimizer's part of step_s

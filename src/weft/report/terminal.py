@@ -122,9 +122,14 @@ def _link_facts(plan: Plan, brief: bool) -> Rows:
 
 def _memory_facts(plan: Plan, brief: bool) -> Rows:
     groups = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
+    users = [
+        ("per process" if len(groups) == 1 else format_members(role, [m.member for m in members]), memory)
+        for (role, memory), members in groups.items()
+    ]
+    if plan.host_memory:
+        users.append(("on the host", tuple(plan.host_memory.items())))
     rows: Rows = []
-    for (role, memory), members in groups.items():
-        who = "per process" if len(groups) == 1 else format_members(role, [m.member for m in members])
+    for who, memory in users:
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
         rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {who}{parts}")))
     return rows

@@ -18,6 +18,8 @@ from typing import Any, cast
 
 import pytest
 import torch
+from msgspec.structs import replace
+from tests.support.facts import facts_of, limit_free_memory
 from tests.support.reference import Regression
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -25,11 +27,15 @@ from torch.multiprocessing.reductions import StorageWeakRef
 import weft
 from weft import ParameterServer
 from weft.cli import main
-from weft.driver.planning.memory import memory_shortage
+from weft.driver.planning.memory import shortage_of
+from weft.driver.request import make_config
 from weft.errors import ConfigError, MemberFailed
+from weft.job.saving import choose_saving
+from weft.machine.resource_limits import MemoryLimits
 from weft.machine.resource_usage import PeakMemory
+from weft.patterns import registry
+from weft.patterns.facts import OptimizerFacts, ParamFact, ShardingFacts
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.report.formatting import format_bytes
 from weft.tasks.codelm import CodeLM
 
 MB = 1_000_000
@@ -150,27 +156,61 @@ def test_gradients_do_not_outlive_the_next_step(tmp_path: Path) -> None:
 # -- what is short
 
 
-EACH = {"parameters": 100 * MB, "gradients": 100 * MB, "optimizer": 200 * MB, "activations": 300 * MB}
+def planned(pattern: str, blocks: int = 24, frozen: int = 0, why: str = "", **changes: Any) -> tuple[Any, ...]:
+    """Return the planner's inputs for four workers, AdamW and blocks of 50 MB, of which ``frozen`` are not trained."""
+    params = [
+        ParamFact(f"blocks.{k}.weight", (1000, 12500), "float32", 50 * MB, k >= frozen, False) for k in range(blocks)
+    ]
+    facts = facts_of(
+        params=params,
+        optimizer=OptimizerFacts(state_bytes=(blocks - frozen) * 100 * MB),
+        sharding=ShardingFacts(block_bytes={f"blocks.{k}": 50 * MB for k in range(blocks)}, why_not_deferred=why),
+        **changes,
+    )
+    config = make_config("digits", pattern, "local", {}, {}, 8, 4, partition="shuffle")
+    return registry.build(pattern, {}), replace(facts, hosts=[[0, 1, 2, 3]]), config
 
 
-def test_enough_is_enough_and_unknown_is_not_short() -> None:
-    assert memory_shortage(EACH, 2, 1400 * MB, split=False) is None
-    assert memory_shortage(EACH, 2, 0, split=False) is None
+FROZEN_4_GB = {"blocks": 80, "frozen": 79}
 
 
-def test_activations_that_do_not_fit_are_a_warning() -> None:
-    short = memory_shortage(EACH, 2, 1399 * MB, split=False)
-    assert short is not None
-    assert not short.certain
-    assert all(words in short.text for words in (format_bytes(1400 * MB), "accumulate", "--pattern sharded"))
+@pytest.mark.parametrize(
+    ("pattern", "model", "free_mb", "limit_mb", "said", "certain"),
+    [
+        ("sharded", {}, 0, 0, None, None),  # 4.8 GB of state
+        ("sharded", {}, 8000, 2500, None, None),
+        ("sharded", {}, 6500, 0, "-o accumulate=, or more machines", False),  # the tensors fit, but not Python too
+        ("sharded", {}, 4700, 1500, "4.8 GB, but only 4.7 GB of memory is free. Use more machines", True),
+        ("sharded", {}, 0, 1500, "ulimit -d", False),
+        ("sharded", {}, 0, 1000, "ulimit -d", True),
+        ("allreduce", {}, 0, 2500, "ulimit -d. Use --pattern sharded", True),
+        ("sharded", FROZEN_4_GB, 8000, 2500, None, None),
+        ("sharded", FROZEN_4_GB | {"why": "it reads a weight"}, 0, 2500, "full model (it reads a weight)", True),
+        ("sharded", FROZEN_4_GB | {"why": "it reads a weight"}, 16000, 0, "full model", False),  # files may be mapped
+        ("pipeline", {"blocks": 8, "frozen": 6, "microbatches": 4}, 750, 0, "may run out", False),  # unequal stages
+    ],
+)
+def test_only_a_run_that_certainly_does_not_fit_is_rejected(pattern, model, free_mb, limit_mb, said, certain) -> None:
+    inputs = planned(pattern, **model, memory_left=free_mb * MB, limits=MemoryLimits(limit_mb * MB))
+    short = shortage_of(*inputs, "shm", session=None)
+    assert short is None if said is None else said in short.text and short.certain == certain
 
 
-def test_a_state_that_does_not_fit_is_refused_with_the_cure() -> None:
-    short = memory_shortage(EACH, 2, 799 * MB, split=True)
-    assert short is not None
-    assert short.certain
-    assert "more machines" in short.text
-    assert "sharded" not in short.text
+@pytest.mark.parametrize(
+    ("free_mb", "tmp_mb", "fits"), [(0, 0, True), (8200, 7200, True), (8199, 0, False), (0, 7199, False)]
+)
+def test_snapshots_that_do_not_fit_are_replaced_by_checkpoints(free_mb: int, tmp_mb: int, fits: bool) -> None:
+    pattern, facts, config = planned("sharded", memory_left=free_mb * MB, limits=MemoryLimits(0, tmp_mb * MB))
+    saving = choose_saving(config, facts, pattern, 100, used_bytes=1000 * MB)
+    assert saving.in_memory == fits
+    assert ("7.2 GB of snapshots do not fit" in saving.describe(100, 3)) != fits
+
+
+@pytest.mark.multiprocess
+def test_the_process_limit_is_read_from_the_kernel() -> None:
+    script = "from weft.machine.resource_limits import memory_limits; print(memory_limits().process_bytes)"
+    command = ["prlimit", f"--data={900 * MB}:", sys.executable, "-c", script]
+    assert int(subprocess.check_output(command, timeout=60)) == 900 * MB
 
 
 @pytest.mark.ci
@@ -179,8 +219,7 @@ def test_a_run_that_cannot_fit_ends_before_its_workers_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     task = CodeLM(size="tiny", seq_len=16, test_windows=8)
-    module = sys.modules[memory_shortage.__module__]  # weft.driver has a function of this name
-    monkeypatch.setattr(module, "memory_shortage", lambda each, n, left, split: memory_shortage(each, n, 9999, split))
+    limit_free_memory(monkeypatch, 9999)
     with pytest.raises(ConfigError, match="Use --pattern sharded .* or a smaller model"):
         weft.run(task, workers=2, cluster="local", steps=2, batch=4, run_dir=tmp_path / "run")
     assert not any(e["kind"] == "started" for e in events(tmp_path / "run"))
@@ -189,6 +228,8 @@ def test_a_run_that_cannot_fit_ends_before_its_workers_start(
         main()
     plan = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert "more machines" in plan["notes"][0], "explain says so, and goes on"
+    assert plan["host_memory"]["workers"] == 2 * sum(plan["members"][0]["memory"].values())
+    assert plan["host_memory"]["snapshots"] > 8 * plan["num_parameters"]
 
 
 # -- a model that no worker may hold

@@ -1,8 +1,7 @@
-"""Predicts how much memory a run needs on a host and on a GPU, and suggests remedies if it may not fit."""
+"""Predicts the memory that a run needs on a GPU, in a process and on a host, and checks that it is available."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from weft.clusters.base import Session
@@ -11,11 +10,14 @@ from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 from weft.report.formatting import format_bytes
 
+LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share
+PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task imports a library such as transformers
+
 
 @dataclass(frozen=True)
 class Shortage:
     text: str
-    certain: bool  # parameters, gradients and optimizer state alone do not fit
+    certain: bool  # the training state alone does not fit
 
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
@@ -26,68 +28,85 @@ def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) ->
     return memory
 
 
-def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, servers: Iterable[int] = ()) -> int:
-    """Return the predicted bytes of main memory for the workers of one host and the processes ``servers``."""
-    each, roles = memory_of(pattern, facts, config, transport), dict(enumerate_processes(pattern.roles(config.workers)))
-    own = sum(each.values()) if facts.device == "cpu" else each.get("data", 0)
-    return (facts.per_host or config.workers) * own + sum(
-        sum(pattern.costs.process_memory(roles[member].name, member, facts, config.workers, transport).values())
-        for member in servers
-    )
+def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> dict[str, int]:
+    """Return the predicted bytes of main memory on the first host, by category and without snapshots."""
+    workers = _local_workers(facts, config)
+    servers = [
+        sum(pattern.costs.process_memory(role.name, member, facts, config.workers, transport).values())
+        for member, role in enumerate_processes(pattern.roles(config.workers))
+        if member >= config.workers and session.is_on_first_host(member)
+    ]
+    memory = {purpose: workers * nbytes for purpose, nbytes in _main_memory(pattern, facts, config, transport).items()}
+    return memory | {"servers": sum(servers), "Python": LIBRARY_BYTES + (workers + len(servers)) * PROCESS_BYTES}
+
+
+def _local_workers(facts: Facts, config: Config) -> int:
+    return len(facts.hosts[0]) if facts.hosts else config.workers
+
+
+def _staged_bytes(pattern: Pattern, facts: Facts) -> int:
+    """Return the most bytes of full parameters that a worker has in main memory while it builds or saves the model."""
+    if facts.sharding.why_not_deferred or not pattern.capabilities.splits_model:
+        return facts.param_bytes
+    return max(p.nbytes for p in facts.params)
+
+
+def _main_memory(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
+    """Return one worker's part of ``host_memory_of``."""
+    each = memory_of(pattern, facts, config, transport)
+    staged = _staged_bytes(pattern, facts)
+    if facts.device != "cpu":
+        transfers = 0 if transport == "nccl" else 2 * each.get("gradients", 0)  # a send and a receive buffer
+        return {"data": each.get("data", 0), "staging for GPUs": max(staged, transfers)}
+    # Saving writes straight from the tensors. Building is over before the gradients and the optimizer state exist.
+    training = sum(each.values())
+    if pattern.capabilities.splits_model:
+        staged += each["parameters"]
+    return {"workers": training, "building the model": max(0, staged - training)}
 
 
 def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> Shortage | None:
-    """Return a ``Shortage`` if the run is predicted not to fit in the free memory, or else None.
+    """Return the worst shortage on the first worker's GPU, in its process or on its host, or None if the run fits."""
+    each = memory_of(pattern, facts, config, transport)
+    workers = _local_workers(facts, config)
 
-    The free memory is that of the first worker's host and GPU.
-    """
-    each, split = memory_of(pattern, facts, config, transport), pattern.capabilities.splits_model
+    # Only lower bounds may reject a run.
+    state = sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
+    in_process = on_host = 0
     if facts.device == "cpu":
-        return memory_shortage(each, len(facts.hosts[0]) if facts.hosts else config.workers, facts.memory_left, split)
-    on_gpu = {purpose: nbytes for purpose, nbytes in each.items() if purpose != "data"}
-    if short := memory_shortage(on_gpu, 1, facts.gpu_memory_left, split, on_gpu=True):
-        return short
-    processes = len(enumerate_processes(pattern.roles(config.workers)))
-    servers = [member for member in range(config.workers, processes) if session.is_on_first_host(member)]
-    if not 0 < facts.memory_left < (needed := host_memory_of(pattern, facts, config, transport, servers)):
-        return None
-    return Shortage(
-        f"Main memory may run out: the {'servers and ' * bool(servers)}data buffers on this machine may take "
-        f"{format_bytes(needed)}, but only {format_bytes(facts.memory_left)} is free. Use "
-        + ("more hosts for the servers, or --pattern sharded." if servers else "fewer workers per host."),
-        False,
-    )
+        shared = each.get("gradients", 0) // 2 if transport == "shm" else 0  # RLIMIT_DATA ignores shared buffers
+        in_process = max(state - shared, _staged_bytes(pattern, facts))
+        on_host = workers * state
+        if facts.pipeline:  # ``state`` is that of the largest stage
+            whole = facts.param_bytes + facts.trainable_bytes + facts.optimizer.state_bytes
+            on_host = whole * workers // config.workers
 
+    gpu_peak = sum(each.values()) - each.get("data", 0)
+    process_peak = LIBRARY_BYTES + PROCESS_BYTES + sum(_main_memory(pattern, facts, config, transport).values())
+    host_peak = sum(host_memory_of(pattern, facts, config, transport, session).values())
+    budgets = [
+        ("a worker", state, gpu_peak, facts.gpu_memory_left, "of its GPU's memory is free", "more GPUs"),
+        ("a worker", in_process, process_peak, facts.limits.process_bytes, "is allowed by ulimit -d", "a higher limit"),
+        ("this machine's processes", on_host, host_peak, facts.memory_left, "of memory is free", "more machines"),
+    ]
 
-def memory_shortage(
-    each: Mapping[str, int], workers: int, left: int, split: bool, on_gpu: bool = False
-) -> Shortage | None:
-    """Describe the memory shortage on a host or a GPU. Return None if the workers fit, or if the free memory is
-    unknown.
-
-    Args:
-        each: The bytes that one worker needs, by category.
-        workers: The number of workers that share the memory.
-        left: The free memory in bytes, or 0 if it is unknown.
-        split: Whether the model is already sharded across workers.
-        on_gpu: Whether the memory is that of a GPU.
-    """
-    state = workers * sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
-    whole = workers * sum(each.values())
-    if not left or whole <= left:
-        return None
-    who = f"{workers} workers on this machine" if workers > 1 else "the worker"
-    who, memory, more = ("a worker", "its GPU's memory", "GPUs") if on_gpu else (who, "memory", "machines")
-    has = f"only {format_bytes(left)} of {memory} is free"
-    sharded = "" if split else "--pattern sharded (each worker holds one shard), "
-    if state > left:
-        return Shortage(
-            f"The parameters, gradients and optimizer state of {who} take {format_bytes(state)}, but {has}. Use "
-            f"{sharded}more {more}, or a smaller model.",
-            True,
-        )
-    return Shortage(
-        f"Memory may run out: {who} may take {format_bytes(whole)} at the peak of a step, but {has}. Use a smaller "
-        f"--batch, -o accumulate=, {sharded}or more {more}.",
-        False,
-    )
+    sharded = "" if pattern.capabilities.splits_model else "--pattern sharded (each worker holds one shard), "
+    why = ""
+    if facts.sharding.why_not_deferred:
+        why = f" Each worker first builds the full model ({facts.sharding.why_not_deferred})."
+    warning = None
+    for who, least, peak, left, limit, remedy in budgets:
+        problem = f"but only {format_bytes(left)} {limit}.{why}"
+        if 0 < left < least:
+            return Shortage(
+                f"The parameters, gradients and optimizer state of {who} take at least {format_bytes(least)}, "
+                f"{problem} Use {sharded}{remedy}, or a smaller model.",
+                certain=True,
+            )
+        if 0 < left < peak:
+            warning = warning or Shortage(
+                f"Memory may run out: {who} may take {format_bytes(peak)}, {problem} Use a smaller --batch, "
+                f"-o accumulate=, {sharded}or {remedy}.",
+                certain=False,
+            )
+    return warning

@@ -127,6 +127,7 @@ class Choices:
     resolved: Resolved
     transport: TransportChoice
     total_steps: int
+    host_memory: dict[str, int]
     shortage: Shortage | None
     descriptions: dict[str, str]
     notes: list[str]
@@ -178,6 +179,7 @@ def choose(
         resolved=resolved,
         transport=transport,
         total_steps=total,
+        host_memory=host_memory_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
         shortage=shortage,
         descriptions=descriptions,
         notes=notes,
@@ -218,11 +220,13 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     links = choices.transport.links(pattern, facts, resolved.speed)
 
     # Choose how to save, given the memory that training leaves free.
-    used_bytes = host_memory_of(pattern, facts, config, choices.transport.name)
-    saving = choose_saving(config, facts, pattern, total, used_bytes)
+    saving = choose_saving(config, facts, pattern, total, sum(choices.host_memory.values()))
 
     # Describe the run.
     plan = make_plan(config, facts, pattern, links, total, saving, choices.transport.why, notes, resolved.tried_s)
+    plan.host_memory.update(choices.host_memory)
+    if saving.in_memory and (saving.is_adaptive or len(facts.hosts) > 1):  # hosts also pass checkpoints on as snapshots
+        plan.host_memory["snapshots"] = saving.host_bytes
     if choices.shortage:
         plan.notes.insert(0, choices.shortage.text)
     plan.choices.update(choices.descriptions, **shown)

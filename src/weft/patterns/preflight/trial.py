@@ -19,7 +19,7 @@ from weft.config import Config
 from weft.data.seeding import key_int
 from weft.data.shards import Index
 from weft.errors import Incompatible
-from weft.machine.resource_limits import memory_left, usable_cores
+from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.patterns.base import Pattern
 from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
@@ -227,6 +227,7 @@ def collect_facts(
         gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
         cores=cores,
         memory_left=free_bytes,
+        limits=memory_limits(),
         federated=FederatedFacts(
             client_examples=data.clients,
             evaluated_clients=data.evaluated_clients,

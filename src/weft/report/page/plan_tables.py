@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
-from weft.plan import MemberPlan, Plan
+from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_members, plan_examples, plan_length, plan_size
 from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
@@ -48,16 +48,22 @@ def _roles(plan: Plan) -> Markup:
 
 def _memory(plan: Plan, members: Members) -> Markup:
     rows = [
-        (*_predicted_memory(planned), *_measured_memory(members.get((planned.role, planned.member))))
+        (
+            format_members(planned.role, [planned.member]),
+            *_predicted_memory(planned.memory),
+            *_measured_memory(members.get((planned.role, planned.member))),
+        )
         for planned in plan.members[:MAX_ROWS]
     ]
+    if plan.host_memory:
+        rows.append(("host", *_predicted_memory(plan.host_memory), *_measured_memory(None)))
     columns = ["process", "predicted", "predicted breakdown", "step peak", "between steps", "process peak"]
     return html_table(columns, rows, "Memory")
 
 
-def _predicted_memory(planned: MemberPlan) -> tuple[str, str, str]:
-    parts = ", ".join(f"{name} {format_bytes(n)}" for name, n in planned.memory.items() if n)
-    return format_members(planned.role, [planned.member]), format_bytes(sum(planned.memory.values())), parts
+def _predicted_memory(memory: dict[str, int]) -> tuple[str, str]:
+    parts = ", ".join(f"{name} {format_bytes(n)}" for name, n in memory.items() if n)
+    return format_bytes(sum(memory.values())), parts
 
 
 def _measured_memory(member: Member | None) -> tuple[str, str, str]:

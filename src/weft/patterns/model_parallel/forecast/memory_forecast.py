@@ -7,6 +7,9 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit, traina
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.scaled_facts import activation_bytes
 
+#: The most that a CPU worker with sharded parameters holds besides its tensors. It is fitted to a 30M Llama.
+OVERHEAD_BYTES = 32 << 20
+
 
 def worker_memory(split: ModelSplit) -> dict[str, int]:
     """Predict the memory of the worker that needs the most, in bytes per category (parameters, gradients, etc.)."""
@@ -21,15 +24,19 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
     trained = split.held_bytes(trainable(params))
     whole = sum(p.nbytes for p in trainable(facts.params))
     activations = activation_bytes(facts, layout.tensor) if chosen is None else chosen.activation_bytes[place]
+    temporaries = _added_gradients(split, place)
+    if facts.device == "cpu" and layout.sharded * layout.tensor > 1:
+        temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4)
     memory: dict[str, int] = {}
     if split.codec != NONE and layout.data > 1:
         memory["error feedback"] = compression(split, params).kept_bytes()
     return memory | {
         "parameters": split.held_bytes(params),
         "gathered": _gathered_bytes(split) if layout.sharded > 1 else 0,
-        "gradients": trained * (2 if layout.data > 1 else 1) + _added_gradients(split, place),
+        "gradients": trained * (2 if layout.data > 1 else 1),
         "optimizer": facts.optimizer.state_bytes * trained // whole,
         "activations": int(activations) // split.accumulate,
+        "temporaries": temporaries,
         "buffers": sum(b.nbytes for b in facts.buffers),
     }
 
@@ -57,5 +64,12 @@ def _gathered_bytes(split: ModelSplit) -> int:
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
     rest = facts.param_bytes - in_blocks
     gathered = largest if split.reshard_after_forward else in_blocks
-    gathered += 2 * largest if facts.device != "cpu" else 0
-    return (2 * rest + gathered + largest + max(rest, largest)) // split.layout.tensor
+
+    # Frozen parameters have no gradients.
+    params = trainable(facts.params)
+    by_block = [sum(p.nbytes for p in params if p.name.startswith(f"{name}.")) for name in facts.sharding.block_bytes]
+    block_gradients = max(by_block, default=0)
+    gradients = facts.trainable_bytes - sum(by_block) + block_gradients
+    if facts.device != "cpu":
+        gathered += largest + block_gradients
+    return (rest + gathered + gradients + max(rest, largest)) // split.layout.tensor
