@@ -26,7 +26,7 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
     activations = activation_bytes(facts, layout.tensor) if chosen is None else chosen.activation_bytes[place]
     temporaries = _added_gradients(split, place)
     if facts.device == "cpu" and layout.sharded * layout.tensor > 1:
-        temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4)
+        temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4 - whole // 8)  # frozen models measure higher
     memory: dict[str, int] = {}
     if split.codec != NONE and layout.data > 1:
         memory["error feedback"] = compression(split, params).kept_bytes()
