@@ -207,6 +207,7 @@ def test_snapshots_that_do_not_fit_are_replaced_by_checkpoints(free_mb: int, tmp
 
 
 @pytest.mark.multiprocess
+@pytest.mark.ci
 def test_the_process_limit_is_read_from_the_kernel() -> None:
     script = "from weft.machine.resource_limits import memory_limits; print(memory_limits().process_bytes)"
     command = ["prlimit", f"--data={900 * MB}:", sys.executable, "-c", script]
