@@ -152,7 +152,7 @@ def limiting_parameters(limit_bytes: int) -> Iterator[None]:
         if limit_bytes < 0:
             raise TooLarge
 
-    copy_parameter = nn.Parameter.__deepcopy__
+    copy_parameter: Any = nn.Parameter.__deepcopy__
 
     def count_copy(parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
         """Count the layers that are cloned, as in ``nn.TransformerEncoder``, which calls no hook."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._C._autograd import _get_sequence_nr
 from torch.utils._pytree import tree_flatten, tree_leaves
 
 from weft.patterns.training.activation_memory import SavedBytes
@@ -120,19 +121,19 @@ class RunningBlock:
 
     def enter(self, count: int, *hook_args: Any) -> None:
         self._count = count
-        self._first_node = torch.autograd._get_sequence_nr()
+        self._first_node = _get_sequence_nr()
         self._begin = synchronized_time()
 
     def leave(self, *hook_args: Any) -> None:
         count = self.count()
-        self._nodes.append((range(self._first_node, torch.autograd._get_sequence_nr()), count))
+        self._nodes.append((range(self._first_node, _get_sequence_nr()), count))
         self.skipped_s += (count - 1) * (synchronized_time() - self._begin)
         self._count = None
 
     def count(self) -> int:
         if self._count is not None:
             return self._count
-        node = torch._C._current_autograd_node()
+        node: Any = torch._C._current_autograd_node()
         if node is None:
             return 1
         return next((count for nodes, count in reversed(self._nodes) if node._sequence_nr() in nodes), 1)
