@@ -201,6 +201,12 @@ def collect_facts(
     checks = not is_checked or pattern.workload.has_private_data
     # The privacy guarantee relies on these checks, so a small batch does not weaken them.
     limit = MAX_PROBE if pattern.workload.has_private_data else microbatch
+    cores = max(1.0, usable_cores() / config.threads)
+    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
+    threads = torch.get_num_threads()
+    if abridgement.representatives:  # these probes are not timed, so they may use the other workers' cores
+        stack.callback(torch.set_num_threads, threads)
+        torch.set_num_threads(threads * (1 + beside))
     # Clients are weighted by num_examples too.
     if checks and (pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None):
         about_loss = loss_weighting_warning(task, model, *source, data.train, limit, autocast)
@@ -213,6 +219,7 @@ def collect_facts(
         messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
         messages.append(buffer_averaging_warning(task, model, *source, running, limit))
     min_batch = min_batch or min_batch_size(task, model, source[0])
+    torch.set_num_threads(threads)
     may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
     max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
     if pattern.workload.num_clients is None and config.batch < min_batch * max_workers and min_batch > 1:
@@ -222,8 +229,6 @@ def collect_facts(
             "to avoid that."
         )
     momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
-    cores = max(1.0, usable_cores() / config.threads)
-    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
     writes = step.side_effects.writes_parameter or evaluation.writes
     abridgement.measure_time_ratio(lambda: task.loss(model, batch))
     all_sparse = set(abridgement.extend(step.sparse))
