@@ -1,9 +1,11 @@
 """The preflight finds the same facts with a few blocks of a model as with all of them."""
 
+import contextlib
 import functools
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -14,6 +16,7 @@ from weft.driver.request import make_config
 from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.patterns.model_parallel import trial_model
 from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.preflight.trial import preflight
 
 WIDTH = 128
@@ -44,7 +47,34 @@ def stack(make=Block, depth=8):
     return nn.Sequential(*map(make, range(depth)))
 
 
+class ConditionedBlock(Block):
+    def __init__(self, index, shared):
+        super().__init__(index)
+        self.shared = [shared]  # not registered
+        self.repeats = (1, 2 if index == 3 else 1, 1)
+        self.activation = torch.tanh if index == 4 else torch.neg
+
+    def forward(self, condition, x):
+        self.scale = 0.5
+        y = super().forward(x + condition * self.shared[0])
+        return self.activation(y).repeat(self.repeats).tanh()[:, :4].clone()
+
+
+class Conditioned(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.gain = nn.Parameter(torch.ones(WIDTH))
+        self.layers = stack(lambda index: ConditionedBlock(index, self.gain))
+
+    def forward(self, condition):
+        x = condition.neg()
+        for layer in self.layers:
+            x = layer(condition, x) * layer.scale
+        return x
+
+
 MODELS = {
+    "conditioned": Conditioned,
     "residual": stack,
     "alternating": lambda: stack(lambda index: Block(index, recomputes=index % 2 == 0)),
     "half frozen": lambda: stack(lambda index: Block(index).requires_grad_(index >= 4)),
@@ -97,6 +127,8 @@ def comparable(value):
         *(("residual", pattern, 5) for pattern in PATTERNS),
         ("alternating", "tensor", 2),
         ("half frozen", "tensor", 2),
+        ("conditioned", "sharded", 3),
+        ("conditioned", "pipeline", 3),
         ("linear", "sharded", 7),
         ("cloned", "sharded", 3),
     ],
@@ -193,6 +225,71 @@ def test_a_model_that_cannot_be_deferred_is_built_and_then_abridged(facts_of, fi
     assert reason in sharding.why_not_deferred
     assert sharding.skipped_blocks == 5
     assert mask().sum() == 256 * 256
+
+
+def test_a_model_that_can_be_neither_deferred_nor_held_is_rejected(facts_of, monkeypatch):
+    monkeypatch.setitem(MODELS, "shared", lambda: stack().share_memory())
+    monkeypatch.setattr(trial_model, "memory_left", lambda: 1_000_000)
+    with pytest.raises(Incompatible, match="must be built in full"):
+        facts_of(Deep("shared"))
+
+
+def test_weights_that_the_task_caches_in_a_file_have_values(facts_of, monkeypatch, tmp_path):
+    def make():
+        model = stack()
+        if not (tmp_path / "initial.pt").exists():
+            torch.save(model.state_dict(), tmp_path / "initial.pt")
+        return model
+
+    monkeypatch.setitem(MODELS, "cached", make)
+    facts_of(Deep("cached"))
+    assert torch.load(tmp_path / "initial.pt")["4.mlp.0.weight"].any()
+
+
+def load_if_possible(model, weight):
+    with contextlib.suppress(Exception):
+        weight.copy_(torch.from_numpy(np.ones(weight.shape)))
+
+
+def divide_in_bfloat16(model, weight):
+    torch.set_default_dtype(torch.bfloat16)
+    model.register_buffer("table", torch.arange(20_000) / 7)
+    torch.set_default_dtype(torch.float32)
+
+
+def run_batch_norm(model, weight):
+    model.append(nn.BatchNorm1d(4))(torch.randn(2, 4, WIDTH))
+
+
+INITIALIZATIONS = {
+    "caught error": load_if_possible,
+    "default dtype": divide_in_bfloat16,
+    "batch norm": run_batch_norm,
+    "list index": lambda model, weight: weight.__setitem__([1, 2], 0),
+    "new_tensor": lambda model, weight: weight.mul_(weight.new_tensor(2.0)),
+    "addresses": lambda model, weight: [p.mul_(2) for p in {p.data_ptr(): p.data for p in model.parameters()}.values()],
+    "rates": lambda model, weight: weight.copy_(torch.poisson(weight + 30) + torch.rand(())),
+    "autocast": torch.autocast("cpu")(lambda model, weight: weight.copy_(weight @ weight[:WIDTH])),
+    "shared storage": lambda model, weight: setattr(model[3].mlp[0].weight, "data", weight),
+}
+
+
+@pytest.mark.parametrize("name", INITIALIZATIONS)
+def test_a_large_model_is_deferred_only_if_it_gets_the_same_values(facts_of, monkeypatch, name):
+    def make():
+        torch.manual_seed(0)
+        model = stack(depth=6)
+        INITIALIZATIONS[name](model, model[4].mlp[0].weight.data)
+        return model
+
+    monkeypatch.setitem(MODELS, name, make)
+    is_deferred = not facts_of(Deep(name)).sharding.why_not_deferred
+    assert is_deferred == (name in ("batch norm", "addresses", "rates"))
+    if is_deferred:
+        with DeferredInit() as deferred:
+            model = make()
+        deferred.materialize(tensor for _, tensor in all_tensors(model))
+        torch.testing.assert_close(model.state_dict(), make().state_dict(), rtol=0, atol=0)
 
 
 class CallsABlock(Deep):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import math
 import threading
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -17,7 +18,7 @@ from torch import Tensor, nn
 
 from weft.config import Config
 from weft.data.seeding import key_int
-from weft.errors import WeftError
+from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
 from weft.patterns.facts import Casting, ShardingFacts, summarize_names
 from weft.patterns.model_parallel.base import SplitPattern
@@ -38,6 +39,7 @@ from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
+MAX_EAGER_SHARE = 0.9  # of the free memory, at which building stops before the kernel kills a process
 
 
 class SplitModelBuilder(ModelBuilder):
@@ -54,15 +56,25 @@ class SplitModelBuilder(ModelBuilder):
         self._whole_bytes = 0  # of the full model with its gradients, if the model is abridged
 
     def build(self, task: Task) -> Any:
-        if self.layout.world == self.layout.data or self.why_not_deferred:
+        if self.layout.world == self.layout.data:
             return task.model()
+        if self.why_not_deferred:
+            free_bytes = memory_left()
+            with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * free_bytes or math.inf):
+                return task.model()
+            raise Incompatible(
+                f"{type(task).__name__}'s model does not fit in the {free_bytes / 1e9:.1f} GB of free memory. It must "
+                f"be built in full ({self.why_not_deferred}). Change that in model(), or use a larger machine."
+            )
         if not self.is_large:
             with suppress(TooLarge), restored_on_error(task), limiting_parameters(MAX_WHOLE_BYTES):
                 return task.model()
             self.is_large = True
             seed_everything(key_int(self.config.seed, "init"))
         self._deferred = DeferredInit(is_exact=False)
-        with self._deferred, self._deferred.forbidding_threads():
+        # Failing inside torch.save would leave a damaged file, which the next attempt may load.
+        no_saving = patch("torch.save", side_effect=deferred_init.CannotDefer("it calls torch.save"))
+        with self._deferred, self._deferred.forbidding_threads(), no_saving:
             return task.model()
 
     def shrink(self, task: Task, model: nn.Module) -> None:
@@ -138,7 +150,7 @@ class TooLarge(BaseException):
 
 
 @contextmanager
-def limiting_parameters(limit_bytes: int) -> Iterator[None]:
+def limiting_parameters(limit_bytes: float) -> Iterator[None]:
     """Raise TooLarge once this thread has added parameters of more than ``limit_bytes`` to modules, on any device."""
     thread = threading.get_ident()
     seen: set[tuple[int, str]] = set()
@@ -215,8 +227,12 @@ def identical_blocks(blocks: Mapping[str, nn.Module], tensor_plan: Mapping[str, 
 
 def settings_of(block: nn.Module) -> dict[tuple[str, str], object]:
     return {
-        (path, key): value
-        for path, module in block.named_modules()
-        for key, value in vars(module).items()
-        if isinstance(value, PLAIN)
+        (path, key): comparable(value) for path, module in block.named_modules() for key, value in vars(module).items()
     }
+
+
+def comparable(setting: object) -> object:
+    """Return a hashable form of a module's attribute, such as a stride or an activation function."""
+    if isinstance(setting, tuple | list):
+        return tuple(map(comparable, setting))
+    return setting if isinstance(setting, PLAIN) else getattr(setting, "__name__", type(setting))

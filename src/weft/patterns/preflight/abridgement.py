@@ -21,6 +21,7 @@ from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.gpu_clock import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
+SEEN = "_weft_seen"  # tensor attribute: a representative has received the tensor
 
 
 class Abridgement:
@@ -141,7 +142,7 @@ class RunningBlock:
 class OutputLeaf(NamedTuple):
     """How a skipped block makes one item of its output."""
 
-    argument: int | None = None  # the index of the flattened argument to pass on
+    arguments: tuple[int, ...] = ()  # the indices of the flattened arguments that could be passed on
     shape: torch.Size | None = None  # set for a new tensor
     value: Any = None  # the dtype of a new tensor, or a constant
 
@@ -154,13 +155,17 @@ class RecordedForward:
         self.__wrapped__ = block.forward  # libraries inspect its signature
         self._unflatten: Callable[[list[Any]], Any] | None = None
         self._leaves: list[OutputLeaf] = []
+        self._side_inputs: set[int] = set()  # the arguments that every block receives, such as positions
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        unused = dict(enumerate(tree_leaves((args, kwargs))))
+        arguments = tree_leaves((args, kwargs))
+        for each in arguments:
+            if isinstance(each, Tensor):
+                setattr(each, SEEN, True)
         output = self.__wrapped__(*args, **kwargs)
         leaves, spec = tree_flatten(output)
         self._unflatten = lambda items: spec.unflatten(items)  # torch warns if the spec is copied with the model
-        self._leaves = [describe_leaf(leaf, unused) for leaf in leaves]
+        self._leaves = [describe_leaf(leaf, arguments) for leaf in leaves]
         return output
 
     def imitate(self, skipped: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -168,8 +173,12 @@ class RecordedForward:
             raise NotImplementedError("the repeated blocks do not run in the order of their definition")
         # Results such as an auxiliary loss may be stored in attributes.
         for source, target in zip(self.block.modules(), skipped.modules(), strict=True):
-            vars(target).update({key: value for key, value in vars(source).items() if isinstance(value, Tensor)})
+            for key, value in vars(source).items():
+                if isinstance(value, Tensor) or (isinstance(value, PLAIN) and key not in vars(target)):
+                    vars(target)[key] = value
         arguments = tree_leaves((args, kwargs))
+        self._side_inputs.update(index for index, each in enumerate(arguments) if hasattr(each, SEEN))
+        unused = sorted(range(len(arguments)), key=self._side_inputs.__contains__)
         tensors = [each for each in arguments if isinstance(each, Tensor)]
         differentiable = [each for each in tensors if each.requires_grad]
         for tensor in (*skipped.parameters(), *skipped.buffers()):
@@ -177,9 +186,11 @@ class RecordedForward:
 
         def make(leaf: OutputLeaf) -> Any:
             if leaf.shape is None:
-                return leaf.value if leaf.argument is None else arguments[leaf.argument]
-            if leaf.argument is not None:
-                return arguments[leaf.argument].clone().to(leaf.value)
+                return arguments[leaf.arguments[0]] if leaf.arguments else leaf.value
+            for index in unused:
+                if index in leaf.arguments:
+                    unused.remove(index)
+                    return arguments[index].clone().to(leaf.value)
             # A constant keeps the examples independent of each other. Zero is a valid index, and one a valid divisor.
             zeros = torch.zeros(leaf.shape, dtype=leaf.value, device=tensors[0].device)
             if not zeros.is_floating_point():
@@ -189,21 +200,23 @@ class RecordedForward:
         return self._unflatten([make(leaf) for leaf in self._leaves])
 
 
-def describe_leaf(leaf: Any, unused: dict[int, Any]) -> OutputLeaf:
-    """Match an item of a block's output with one of the block's ``unused`` arguments, and remove that argument."""
+def describe_leaf(leaf: Any, arguments: list[Any]) -> OutputLeaf:
+    """Match an item of a block's output with the block's arguments."""
     if isinstance(leaf, PLAIN):
         return OutputLeaf(value=leaf)
-    for index, argument in unused.items():
+    for index, argument in enumerate(arguments):
         if argument is leaf:
-            return OutputLeaf(argument=index)
+            return OutputLeaf((index,))
     if not isinstance(leaf, Tensor):
         raise NotImplementedError(f"a block returns a {type(leaf).__name__}")
-    for index, argument in unused.items():
-        if isinstance(argument, Tensor) and shape_of(argument) == shape_of(leaf):
-            if argument.is_floating_point() == leaf.is_floating_point():
-                del unused[index]
-                return OutputLeaf(index, shape_of(leaf), leaf.dtype)
-    return OutputLeaf(None, leaf.shape, leaf.dtype)
+    alike = tuple(
+        index
+        for index, each in enumerate(arguments)
+        if isinstance(each, Tensor)
+        and shape_of(each) == shape_of(leaf)
+        and each.is_floating_point() == leaf.is_floating_point()
+    )
+    return OutputLeaf(alike, shape_of(leaf), leaf.dtype)
 
 
 def shape_of(tensor: Tensor) -> torch.Size:

@@ -75,6 +75,10 @@ def learn(
     abridgement = Abridgement.of(model)
     measured = {item.name: item for item in items}
     items = [replace(measured[abridgement.source(item.name)], name=item.name) for item in items]
+    for used in flow.uses.values():
+        if len(used) > 2:  # the blocks share this tensor, and may reach it other than through their arguments
+            users = set(abridgement.extend([items[k].name for k in used]))
+            used[:] = [k for k, item in enumerate(items) if k in used or item.name in users]
     return PipelineFacts(
         items=items,
         uses=flow.uses,

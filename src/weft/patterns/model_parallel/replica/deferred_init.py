@@ -72,12 +72,15 @@ class AppearOnCpu(TorchFunctionMode):
     """
 
     PROPERTIES: Mapping[str, object] = {"device": CPU, "is_meta": False, "is_cpu": True}
+    #: These succeed on the meta device, but lose values without a recorded operation.
+    UNRECORDED = ("new_tensor", "untyped_storage", "storage", "__reduce_ex__")
 
     def __init__(self, is_deferred: Callable[[Tensor], bool]) -> None:
         self.is_deferred = is_deferred
         #: True inside a call in which the meta device can only have been copied from a deferred argument.
         self.meta_means_cpu = False
         self.has_seen_deferred = False
+        self.failure = ""  # why a call on a deferred tensor failed
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -88,6 +91,8 @@ class AppearOnCpu(TorchFunctionMode):
             name = getattr(func.__self__, "__name__", "")
             if name in self.PROPERTIES:
                 return self.PROPERTIES[name]
+        if func is Tensor.data_ptr:  # code compares addresses to find tied weights, and on the meta device all are 0
+            return (args[0].untyped_storage()._cdata << 16) + args[0].storage_offset()
         self.meta_means_cpu = not any(is_device(value, META) for value in tree_leaves((args, kwargs)))
 
         # A move to the CPU must not make a copy, which would break ties.
@@ -96,7 +101,12 @@ class AppearOnCpu(TorchFunctionMode):
         if func is Tensor.to:
             args, kwargs = tree_map(lambda value: META if is_device(value, CPU) else value, (args, kwargs))
         try:
+            if func.__name__ in self.UNRECORDED or torch.is_autocast_enabled("cpu"):
+                raise CannotDefer(f"building it needs real tensor values for {func.__name__}")
             return func(*args, **kwargs)
+        except Exception as error:
+            self.failure = describe_failure(error)
+            raise
         finally:
             self.meta_means_cpu = False
 
@@ -121,7 +131,6 @@ class DeferredInit(TorchDispatchMode):
         self.is_exact = is_exact
         self.log: list[RecordedOp] = []
         self._keys: dict[int, int] = {}  # storage address -> key
-        self._given: set[int] = set()
         self._storages: list[torch.UntypedStorage] = []  # kept alive, so that addresses are not reused
         self._skipped: set[int] = set()
         self._appearance = AppearOnCpu(self.is_deferred)
@@ -136,6 +145,8 @@ class DeferredInit(TorchDispatchMode):
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
         self._contexts.close()
+        if self._appearance.failure and error[0] is None:  # the model's code caught it, and took another path
+            raise CannotDefer(self._appearance.failure)
 
     def is_deferred(self, tensor: Tensor) -> bool:
         """Return True if ``tensor`` was recorded and has not been materialized."""
@@ -161,6 +172,8 @@ class DeferredInit(TorchDispatchMode):
             return func(*args, **kwargs)
         if not all(map(self.is_deferred, written)):
             raise CannotDefer(f"{func} mixes meta tensors with an in-place write to a tensor that is already allocated")
+        if any(t.is_meta and not self.is_deferred(t) for t in tensors_of((args, kwargs))):
+            raise CannotDefer("a large tensor is indexed with a list, or combined with a meta tensor")
 
         meta_args, meta_kwargs = tree_map_only(Tensor, lambda t: t if t.is_meta else t.to(META), (args, kwargs))
         if "device" in kwargs:
@@ -218,7 +231,9 @@ class DeferredInit(TorchDispatchMode):
         if generator is not None and not self.is_exact:
             generator.manual_seed(int(torch.randint(1 << 62, (), generator=generator, device=CPU)))
         elif generator is not None:
-            scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in reads}
+            scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in writes}
+            for key in reads - writes:  # such as probabilities
+                scratch[key] = self._memory(key)[key]
             replay(done, scratch)  # advance the generator as usual
         self.log.append(done)
 
@@ -226,6 +241,7 @@ class DeferredInit(TorchDispatchMode):
         for k, argument in enumerate(func._schema.arguments):
             value = args[k] if k < len(args) else kwargs.get(argument.name)
             written = argument.alias_info is not None and argument.alias_info.is_write
+            written |= argument.name in ("running_mean", "running_var")  # batch_norm's schema omits these writes
             yield from ((t, written) for t in tensors_of(value))
 
     def _recorded_input(self, tensor: Tensor) -> Tensor | TensorSpec:
@@ -243,6 +259,8 @@ class DeferredInit(TorchDispatchMode):
         return self._keys[storage._cdata]
 
     def _spec_of(self, t: Tensor) -> TensorSpec:
+        if t.is_conj() or t.is_neg():
+            raise CannotDefer("it uses a conjugate view of a large tensor")
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
     def skip_values(self, tensors: Iterable[Tensor]) -> None:
@@ -253,14 +271,15 @@ class DeferredInit(TorchDispatchMode):
         """Materialize meta tensors one at a time and in place, so that references to them stay valid."""
         with torch.no_grad():
             for tensor in {id(t): t for t in tensors if self.is_deferred(t)}.values():
-                if (key := self._key(tensor)) in self._given:
-                    raise CannotDefer("two of the model's tensors share storage")
-                self._given.add(key)
+                key = self._key(tensor)
                 real = torch.empty_like(tensor, device=CPU) if key in self._skipped else self._values(tensor)
                 swap_values(tensor, real)
 
     def check_source(self, model: nn.Module) -> None:
-        """Raise CannotDefer if many of the large parameters of ``model`` were not deferred."""
+        """Raise CannotDefer if many of the large parameters of ``model`` were not deferred, or share storage."""
+        keys = [self._key(t) for t in {*model.parameters(), *model.buffers()} if self.is_deferred(t)]
+        if len(set(keys)) < len(keys):
+            raise CannotDefer("two of the model's tensors share storage")
         eager_bytes = sum(p.nbytes for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
         if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
             raise CannotDefer(
@@ -329,8 +348,8 @@ def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
     results = tensors_of(done.op(*args, **kwargs))
     for index, output in done.makes:
         result = results[index]
-        if result.stride() != output.stride or result.storage_offset() != output.offset:
-            raise CannotDefer(f"{done.op} returns a different memory layout than on the meta device")
+        if (result.dtype, result.stride(), result.storage_offset()) != (output.dtype, output.stride, output.offset):
+            raise CannotDefer(f"{done.op} returns a different dtype or memory layout than on the meta device")
         memory[output.key] = result.untyped_storage()
 
 

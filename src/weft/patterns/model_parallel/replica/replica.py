@@ -38,7 +38,7 @@ from weft.patterns.training.data_feed import SPARE_BATCH_SIZE
 from weft.patterns.training.evaluation import evaluating, validate_sums
 from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
-from weft.patterns.training.rng_state import preserve_host_rng
+from weft.patterns.training.rng_state import preserve_host_rng, seed_torch
 from weft.patterns.training.running_buffers import discard_writes
 from weft.patterns.update import Update
 
@@ -335,6 +335,7 @@ class SplitReplica(Replica):
         """Evaluate one batch on the split model, so that a failure does not wait for the end of training."""
         if self.ctx.facts.evaluates_with_state:  # the batch would remain in a running metric
             return
+        seed_torch(key_int(self.seed, "evaluate"))  # all ranks must make the same random choices
         batch = self.test_batches(np.arange(min(SPARE_BATCH_SIZE, self.num_test)))
         try:
             with (
