@@ -38,7 +38,7 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "sites"
 SITES = ("north", "south", "west")
 ROUNDS, WAIT_S = 6, 200
-WEFT = (sys.executable, "-m", "weft")
+WEFT = (sys.executable, "-X", "faulthandler", "-m", "weft")  # a crash in native code leaves a trace in the log
 #: Blocks in mid-round once the site has sent as many updates as its file `hold` specifies, until that file is removed.
 HOLDING = """
     def loss(self, model, batch, loss=loss):
