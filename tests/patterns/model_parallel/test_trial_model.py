@@ -19,6 +19,8 @@ from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.preflight.trial import preflight
 
+pytestmark = pytest.mark.ci
+
 WIDTH = 128
 PATTERNS = {
     "sharded": weft.Sharded(),
@@ -308,7 +310,6 @@ class CountsExamples(Deep):
         return {"seen": (torch.tensor(float(self.seen)), 1)}
 
 
-@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_an_evaluation_that_fails_on_the_split_model_ends_the_run_at_once(tmp_path):
     with pytest.raises(MemberFailed, match="evaluate works on the full model"):
