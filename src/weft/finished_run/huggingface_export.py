@@ -15,10 +15,11 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from weft.errors import CheckpointError, ConfigError, Incompatible
+from weft.errors import CheckpointError, ConfigError, Incompatible, TaskError
 from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
-from weft.finished_run.tensor_files import read_safetensors, write_safetensors
+from weft.finished_run.tensor_files import write_safetensors
 from weft.patterns.training.huggingface_meta import META_KEY, Pretrained, plain_key
+from weft.patterns.training.lazy_safetensors import FileTensor, LazyFile
 from weft.resilience.checkpoint import Checkpoint, StoredTensor
 from weft.resilience.checkpoint.stored_tensor import bytes_of
 
@@ -196,11 +197,17 @@ def why_base_differs(model: Pretrained, state: State) -> str:
         return ""
     try:
         weights = SavedWeights(model, base_state(model, state))
-        dtypes = {tensor.dtype for tensor in weights.tensors.values()}
-        originals = (tensor for file in files for tensor in read_safetensors(file))
-        checksums = {zlib.crc32(bytes_of(tensor.to(dtype))) for tensor in originals for dtype in dtypes}
-    except (Incompatible, OSError, KeyError, ValueError):  # for example, a quantized model cannot be compared
+        readers = [LazyFile(str(file), FileTensor.read) for file in files]
+    except (Incompatible, TaskError, OSError, KeyError, ValueError):  # a quantized model, for example
         return ""
+    dtypes = {tensor.dtype for tensor in weights.tensors.values()}
+    originals = (reader.get_tensor(name) for reader in readers for name in reader.offset_keys())
+    try:
+        checksums = {zlib.crc32(bytes_of(tensor.to(dtype))) for tensor in originals for dtype in dtypes}
+    except KeyError:  # an unsupported dtype
+        return ""
+    except TaskError:
+        return "its original files are truncated or unreadable"
 
     skipped = set(weights.unexpected)
     for adapter in model.adapters.values():

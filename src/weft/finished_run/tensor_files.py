@@ -1,10 +1,9 @@
-"""Reading and writing of safetensors and torch files, with one tensor in memory at a time."""
+"""Writers of safetensors and torch files that hold one tensor in memory at a time."""
 
 from __future__ import annotations
 
-import json
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,28 +13,12 @@ from torch import Tensor
 from weft.errors import ConfigError
 from weft.resilience.checkpoint import StoredTensor, materialize
 from weft.resilience.checkpoint.parts import bytes_of, in_file_order
-from weft.resilience.checkpoint.state import DTYPE_OF
-
-MAX_HEADER_BYTES = 10**8  # the limit of the safetensors format
 
 
 def check_dense(state: Mapping[str, Any]) -> None:
     for name, value in state.items():
         if not isinstance(value, StoredTensor):
             raise ConfigError(f"safetensors supports only dense tensors, and {name} is not one. Use --to torch.")
-
-
-def read_safetensors(path: Path) -> Iterator[Tensor]:
-    """Yield a file's tensors. The safetensors package maps the whole file, which counts against ``RLIMIT_DATA``."""
-    with path.open("rb") as file:
-        length = min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES)
-        table = json.loads(file.read(length))
-        table.pop("__metadata__", None)
-        for entry in table.values():
-            tensor = torch.zeros(entry["shape"], dtype=DTYPE_OF[entry["dtype"]])
-            file.seek(8 + length + entry["data_offsets"][0])
-            file.readinto(bytes_of(tensor))
-            yield tensor
 
 
 def write_safetensors(

@@ -178,7 +178,7 @@ def test_a_value_that_cannot_be_saved_is_named_with_its_path_and_nothing_is_writ
     state = {"optimizer": {"state": {3: {"hook": Hook()}}}}
     with pytest.raises(CheckpointError, match=r"Cannot save worker-1: optimizer\.state\.3\.hook is a Hook"):
         save(tmp_path / "root", {"worker-0": {}, "worker-1": state}, step=1, world=2, meta={})
-    assert not list(tmp_path.glob("root/*"))
+    assert not (tmp_path / "root").exists()
 
 
 itself: list[Any] = []

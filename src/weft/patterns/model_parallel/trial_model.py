@@ -1,4 +1,4 @@
-"""The preflight's model under the patterns that split it. A large one is deferred and abridged, never built whole."""
+"""Construction of the preflight's model for model parallelism. A large model is deferred and abridged if possible."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
+from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, WeftError
@@ -39,11 +40,11 @@ from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
-MAX_EAGER_SHARE = 0.9  # of the free memory, at which building stops before the kernel kills a process
+MAX_EAGER_SHARE = 0.9  # building stops at this fraction of the free memory, before the OOM killer acts
 
 
 class SplitModelBuilder(ModelBuilder):
-    """Builds as little of a model as the preflight needs, and falls back to more if that fails."""
+    """A builder that skips a large model's repeated blocks, and falls back to the full model if the task needs them."""
 
     def __init__(self, pattern: SplitPattern, config: Config) -> None:
         self.pattern = pattern
@@ -53,7 +54,7 @@ class SplitModelBuilder(ModelBuilder):
         self.why_not_deferred = ""
         self.why_not_abridged = ""
         self._deferred: DeferredInit | None = None  # set until the model has its values
-        self._whole_bytes = 0  # of the full model with its gradients, if the model is abridged
+        self._whole_bytes = 0  # the size of the full model and its gradients, if the model is abridged
 
     def build(self, task: Task) -> Any:
         if self.layout.world == self.layout.data:
@@ -63,7 +64,7 @@ class SplitModelBuilder(ModelBuilder):
             with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * free_bytes or math.inf):
                 return task.model()
             raise Incompatible(
-                f"{type(task).__name__}'s model does not fit in the {free_bytes / 1e9:.1f} GB of free memory. It must "
+                f"{type(task).__name__}'s model does not fit in the {format_size(free_bytes)} of free memory. It must "
                 f"be built in full ({self.why_not_deferred}). Change that in model(), or use a larger machine."
             )
         if not self.is_large:
@@ -90,7 +91,9 @@ class SplitModelBuilder(ModelBuilder):
             self._deferred = None
 
     def _abridge(self, task: Task, model: nn.Module) -> None:
-        plan = task.tensor_plan(model) or {} if self.layout.tensor > 1 else None
+        plan = None
+        if self.layout.tensor > 1:
+            plan = task.tensor_plan(model) or {}
         blocks = with_own_parameters(model, find_blocks(task, model, disjoint=False))
         abridgement = Abridgement(model, choose_representatives(blocks, plan))
         if not abridgement.representatives:

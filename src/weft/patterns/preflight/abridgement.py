@@ -1,7 +1,7 @@
-"""Abridged models, in which one block stands for its identical repeats, so that the preflight's cost ignores depth.
+"""Abridged models, which skip repeated blocks so that the preflight's cost does not grow with the model's depth.
 
 A skipped block keeps its modules and names, but its large tensors are empty, and it passes its input on. The code
-around the blocks runs unchanged. Whatever is found for a block's representative also counts for that block.
+around the blocks runs unchanged. A skipped block takes its measurements from an identical block, its representative.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Abridgement:
     def __init__(self, model: nn.Module, representatives: Mapping[str, str]) -> None:
         self.model = model
         self.representatives = representatives
-        self.time_ratio = 1.0  # of the full model's forward pass to the abridged one's
+        self.time_ratio = 1.0  # the full model's forward time, divided by the abridged model's
         self._sources: dict[str, str] = {}
         for name, representative in representatives.items():
             block = model.get_submodule(name)
@@ -141,7 +141,7 @@ class RunningBlock:
 
 
 class OutputLeaf(NamedTuple):
-    """How a skipped block makes one item of its output."""
+    """A description of one item of a block's flattened output."""
 
     arguments: tuple[int, ...] = ()  # the indices of the flattened arguments that could be passed on
     shape: torch.Size | None = None  # set for a new tensor

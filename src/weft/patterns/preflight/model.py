@@ -31,7 +31,7 @@ from weft.task import Task
 class ModelBuilder:
     """Builds the preflight's model. A pattern may provide a subclass that builds only a part of it."""
 
-    uses_cpu = False  # even if the workers use GPUs
+    uses_cpu = False  # whether the preflight runs on the CPU although the workers use GPUs
 
     def build(self, task: Task) -> Any:
         """Return the task's model. It may lack values until ``shrink`` is called."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, cast
 
@@ -305,7 +305,7 @@ class Replica(WorkerModel):
         return totals.summary()
 
     def check_evaluation(self) -> None:
-        """Try what the preflight's validation batch could not show. All ranks call this after their first step."""
+        """Check that evaluation works if the model is split. All ranks call this after their first step."""
 
     def draw(self) -> None:
         if self.ctx.rank == 0:
@@ -324,12 +324,7 @@ class Replica(WorkerModel):
         pieces = np.split(mine, range(size, len(mine) - least + 1, size))
         pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
         spare = np.arange(min(SPARE_BATCH_SIZE, self.num_test))  # filler for a rank that runs out of examples first
-        seed_torch(key_int(self.seed, "evaluate"))
-        optimizer = self.optimizer if ctx.pattern.capabilities.supports_optimizer_modes else None
-        with (
-            discard_writes(self.buffers.running_places),
-            evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer),
-        ):
+        with self._evaluation_mode():
             for indices in pieces if longest else ():
                 batch = self.test_batches(indices if len(indices) else spare)
                 with self.precision():
@@ -337,6 +332,18 @@ class Replica(WorkerModel):
                 if len(indices):
                     totals.add(parts)
         return totals
+
+    @contextlib.contextmanager
+    def _evaluation_mode(self) -> Iterator[None]:
+        """Switch to eval mode with the same seed on all ranks, and discard any writes to running buffers."""
+        ctx = self.ctx
+        seed_torch(key_int(self.seed, "evaluate"))
+        optimizer = self.optimizer if ctx.pattern.capabilities.supports_optimizer_modes else None
+        with (
+            discard_writes(self.buffers.running_places),
+            evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer),
+        ):
+            yield
 
     def state(self) -> dict[str, Any]:
         """Return the checkpoint state that rank 0 saves for all workers. All ranks must call this together."""

@@ -16,7 +16,7 @@ import torch
 from weft.comm.link import Link, SoloLink
 from weft.errors import CheckpointError, ConfigError
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
-from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode_meta
+from weft.resilience.checkpoint.state import DTYPE_OF, Json, State, decode, decode_with, encode, encode_meta
 from weft.resilience.checkpoint.stored_tensor import StoredSlice, StoredTensor
 from weft.resilience.checkpoint.writer import PartWriter
 from weft.resilience.checkpoint_files import PartReader, Staging, folder_store, problems_of, verified_manifest
@@ -74,6 +74,8 @@ def save(
         save(run / "checkpoints", {"worker-0": {"model": model.state_dict()}}, step=300, world=1, meta={"epoch": 2})
     """
     start = time.perf_counter()
+    for name, state in parts.items():
+        encode(name, state)  # reject unsupported values before any folder is created
     _check(list(parts), meta, keep)
     known = {"step": step, "world": world, "meta": meta, "keep": keep, "spare": spare}
     saved = save_jointly(root, parts, SoloLink(), known, PartWriter())

@@ -35,11 +35,10 @@ from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import SPARE_BATCH_SIZE
-from weft.patterns.training.evaluation import evaluating, validate_sums
+from weft.patterns.training.evaluation import validate_sums
 from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
-from weft.patterns.training.rng_state import preserve_host_rng, seed_torch
-from weft.patterns.training.running_buffers import discard_writes
+from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.update import Update
 
 if TYPE_CHECKING:
@@ -335,24 +334,19 @@ class SplitReplica(Replica):
         """Evaluate one batch on the split model, so that a failure does not wait for the end of training."""
         if self.ctx.facts.evaluates_with_state:  # the batch would remain in a running metric
             return
-        seed_torch(key_int(self.seed, "evaluate"))  # all ranks must make the same random choices
-        batch = self.test_batches(np.arange(min(SPARE_BATCH_SIZE, self.num_test)))
-        try:
-            with (
-                self._tensor_parallel(),
-                discard_writes(self.buffers.running_places),
-                evaluating(self.model),
-                self.precision(),
-            ):
-                self._evaluate(batch)
-        except (WeftError, torch.OutOfMemoryError):
-            raise
-        except Exception as error:
-            raise Incompatible(
-                f"{type(self.task).__name__}.evaluate works on the full model, but fails when the model is split "
-                f"({type(error).__name__}: {one_line(error)}). Compute the metrics from one call of model(...), or use "
-                "another pattern."
-            ) from error
+        with self._tensor_parallel(), self._evaluation_mode():
+            batch = self.test_batches(np.arange(min(SPARE_BATCH_SIZE, self.num_test)))
+            try:
+                with self.precision():
+                    self._evaluate(batch)
+            except (WeftError, torch.OutOfMemoryError):
+                raise
+            except Exception as error:
+                raise Incompatible(
+                    f"{type(self.task).__name__}.evaluate works on the full model, but fails when the model is split "
+                    f"({type(error).__name__}: {one_line(error)}). Compute the metrics from one call of model(...), "
+                    "or use another pattern."
+                ) from error
 
     def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
         if self.ctx.facts.sharding.is_small:
