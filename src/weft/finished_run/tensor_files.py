@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -49,9 +50,12 @@ def file_backed(value: Any, folder: Path) -> Any:
     """Load a stored value. A tensor is backed by an unlinked file in ``folder``."""
     if not isinstance(value, StoredTensor) or not value.nbytes:
         return materialize(value)
-    tensor = value.read()
+    # A mapping returns to the kernel when it is freed. Heap blocks would leave holes that add up over many tensors.
+    buffer = torch.frombuffer(mmap.mmap(-1, value.nbytes, flags=mmap.MAP_PRIVATE), dtype=value.dtype)
+    tensor = buffer.view(value.shape) if value.stride is None else buffer.as_strided(value.shape, value.stride)
+    value.read_into(tensor)
     with tempfile.NamedTemporaryFile(dir=folder) as file:
-        file.write(bytes_of(tensor.as_strided([tensor.numel()], [1])))  # in memory order, to keep the strides
+        file.write(bytes_of(buffer))  # in memory order, to keep the strides
         file.flush()
         flat = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype)
     return flat.as_strided(tensor.shape, tensor.stride())
