@@ -52,6 +52,9 @@ def train(folder, kind, launcher, name):
     for old, new in (edits | {"args = parser": "torch.set_default_dtype(torch.float64)\nargs = parser"}).items():
         assert old in text
         text = text.replace(old, new, 1)
+    if launcher is TORCHRUN:
+        # Plain PyTorch aborts if a Gloo thread frees its last tensor, which needs the GIL, while Python shuts down.
+        text += "import time\ntime.sleep(1)\n"
     (folder / "train.py").write_text(text)
     command = [*launcher, "--nproc-per-node", "2", "train.py", *arguments.split(), "--accumulate", "2", "--out", name]
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
