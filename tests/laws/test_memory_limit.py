@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import pytest
 import torch
 from tests.support import pretrained_llama
@@ -16,6 +17,7 @@ from tests.support.joining import events_of
 from tests.support.pretrained_llama import PretrainedLlama
 
 from weft.data.seeding import key_int
+from weft.finished_run.difference import final_parameters
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -85,21 +87,29 @@ def pretrained(request, tmp_path_factory):
     shutil.rmtree(folder)
 
 
+def holds_snapshot(process):
+    proc = Path(f"/proc/{process.pid}")
+    held = [(proc / "maps").read_text(), *map(os.readlink, (proc / "fd").iterdir())]
+    return any("weft-snapshot" in each for each in held)
+
+
 def limited_weft(size, *arguments):
-    """Run a command under the memory limit, and check that its launcher never opens or maps a snapshot."""
+    """Run a command under the memory limit. Return whether a process held a snapshot, which the launcher must not."""
     limit = size.limit_bytes or import_bytes() + SMALL_ROOM_BYTES
     command = ["prlimit", f"--data={limit}", sys.executable, "-m", "weft", *map(str, arguments)]
+    saw_snapshot = False
     with subprocess.Popen(command) as process:
         try:
             while process.poll() is None:
                 with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                    proc = Path(f"/proc/{process.pid}")
-                    held = [(proc / "maps").read_text(), *map(os.readlink, (proc / "fd").iterdir())]
-                    assert not any("weft-snapshot" in each for each in held)
+                    assert not holds_snapshot(process)
+                    children = psutil.Process(process.pid).children(recursive=True)
+                    saw_snapshot = saw_snapshot or any(map(holds_snapshot, children))
                     process.wait(0.2)
         finally:
             process.kill()
     assert process.returncode == 0
+    return saw_snapshot
 
 
 def cases():
@@ -138,3 +148,17 @@ def test_training_under_a_memory_limit(pretrained, layout, tmp_path, request):
     if size.lora:
         model = peft.PeftModel.from_pretrained(model, exported, is_trainable=True)
     torch.testing.assert_close(trainable(model), expected, atol=3e-6, rtol=0)  # a step moves a weight by up to 1e-4
+
+
+@pytest.mark.parametrize("pretrained", ["40M", pytest.param("300M", marks=pytest.mark.soak)], indirect=True)
+def test_restart_from_a_snapshot_under_a_memory_limit(pretrained, tmp_path, request):
+    request.addfinalizer(lambda: shutil.rmtree(tmp_path))
+    size, folder, expected = pretrained
+    run = tmp_path / "run"
+    kill = tmp_path / "kill"
+    kill.touch()
+    task = [pretrained_llama.__file__, "-t", f"folder={folder}", "-t", f"kill={kill}"]
+    saw_snapshot = limited_weft(size, "run", *task, *LAYOUTS["sharded"], "-w", 4, "--run-dir", run)
+    assert saw_snapshot
+    assert [event.values["from_step"] for event in events_of(run, "restarted")] == [1]
+    torch.testing.assert_close(final_parameters(run), expected, atol=3e-6, rtol=0)

@@ -7,6 +7,7 @@ from pathlib import Path
 import torch
 
 import weft
+from weft.resilience.intervals import SaveTimer
 
 
 class PretrainedLlama(weft.Task):
@@ -40,6 +41,8 @@ class PretrainedLlama(weft.Task):
         return torch.optim.AdamW(params, lr=1e-4, eps=1e-4)  # a small eps would amplify rounding errors
 
     def schedule(self, optimizer, steps):
+        SaveTimer.is_due = lambda self: True  # no option sets the snapshot interval, which may be minutes
+
         def factor(step):
             is_victim = torch.distributed.is_initialized() and torch.distributed.get_rank() == 1
             if step == 2 and is_victim and Path(self.kill).is_file():

@@ -132,7 +132,8 @@ def write_file(path: Path, to: str, model: Mapping[str, Any], metadata: dict[str
             write_safetensors(partial, tensors, tied | metadata)
         partial.replace(path)
     except RuntimeError as error:  # how torch reports write errors
-        raise CheckpointError(f"Cannot write {path}: {error}. Free up disk space, or choose another output.") from error
+        remedy = "Free up memory" if "allocate" in str(error) else "Free up disk space, or choose another output"
+        raise CheckpointError(f"Cannot write {path}: {error}. {remedy}.") from error
     finally:
         with contextlib.suppress(OSError):  # the folder may not have been created
             partial.unlink()
