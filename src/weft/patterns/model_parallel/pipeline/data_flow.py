@@ -13,16 +13,13 @@ from torch.overrides import TorchFunctionMode
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.stage_runner import (
-    READS_METADATA,
-    READS_VALUES,
-    SHAPE_ONLY_ARGUMENT,
     StagedModel,
     describe_output,
     made_of,
     reads_too_early,
     skips_a_block,
-    tensors_of,
 )
+from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES, SHAPE_ONLY_ARGUMENT, tensors_of
 from weft.patterns.training.evaluation import evaluating
 
 MADE_AT = "_weft_made_at"  # tensor attribute: the item that computed the tensor from parameters

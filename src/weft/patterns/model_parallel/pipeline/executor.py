@@ -21,8 +21,9 @@ from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, ch
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore, rebuild_output, tensors_of
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore, rebuild_output
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
+from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.parameter_replacement import replace_parameters

@@ -20,13 +20,8 @@ from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
-from weft.patterns.model_parallel.pipeline.stage_runner import (
-    REST,
-    StagedModel,
-    T,
-    call_directly,
-    tensors_of,
-)
+from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel, T, call_directly
+from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.gpu_clock import synchronized_time

@@ -23,6 +23,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten, tree_map_only
 
 from weft.errors import TaskError
+from weft.patterns.model_parallel.torch_functions import READS_METADATA, SHAPE_ONLY_ARGUMENT, tensors_of
 from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.running_buffers import BufferSlot, discard_writes
 from weft.task import Task
@@ -262,45 +263,6 @@ def moved(func: Any, args: Sequence[Any], kwargs: Any) -> Tensor:
 
 
 DEVICE = Tensor.device.__get__
-#: Operations that use only the shape, dtype and device of one argument, mapped to the position of that argument.
-SHAPE_ONLY_ARGUMENT: dict[Any, int] = {
-    **dict.fromkeys((torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like), 0),
-    **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like), 0),
-    **dict.fromkeys((Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor), 0),
-    **dict.fromkeys((Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as), 1),
-}
-
-#: Operations that need no values, and are therefore always allowed on meta tensors.
-READS_METADATA = {
-    *(Tensor.numel, Tensor.nelement, Tensor.size, Tensor.stride, Tensor.dim, Tensor.ndimension, Tensor.element_size),
-    *(Tensor.is_floating_point, Tensor.is_complex, Tensor.is_contiguous, Tensor.__len__),
-    *(torch.is_floating_point, torch.is_complex, torch.numel),
-    *(
-        getattr(Tensor, name).__get__
-        for name in (
-            "is_meta",
-            "shape",
-            "device",
-            "dtype",
-            "requires_grad",
-            "is_cuda",
-            "ndim",
-            "layout",
-            "is_leaf",
-            "is_nested",
-            "is_sparse",
-            "itemsize",
-            "nbytes",
-        )
-    ),
-}
-
-
-#: Operations that read a tensor's values into Python.
-READS_VALUES = {
-    *(Tensor.item, Tensor.tolist, Tensor.numpy),
-    *(Tensor.__bool__, Tensor.__float__, Tensor.__int__, Tensor.__index__),
-}
 
 
 def reads_too_early(staged: StagedModel, end: int, func: Any) -> str:
@@ -336,10 +298,6 @@ def min_microbatch_size(model: nn.Module) -> int:
 
 
 # Tensors that cross a stage boundary
-
-
-def tensors_of(output: Any) -> list[Tensor]:
-    return [t for t in tree_flatten(output)[0] if isinstance(t, Tensor)]
 
 
 def rebuild_output(made_of: Any, tensors: Sequence[Tensor]) -> Any:

@@ -22,7 +22,8 @@ from torch.utils._pytree import tree_map_only
 from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.pipeline.backward import differentiable, full_backward, take_grad
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.training.precision import full_precision
 from weft.task import Task
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.overrides import TorchFunctionMode
 
-from weft.patterns.model_parallel.pipeline.stage_runner import READS_VALUES
+from weft.patterns.model_parallel.torch_functions import READS_VALUES
 
 
 def local(tensor: Tensor) -> Tensor:
