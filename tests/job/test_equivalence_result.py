@@ -8,7 +8,7 @@ from weft.job.equivalence_result import sharded_optimizer_cause
 from weft.patterns.facts import OptimizerFacts, PipelineFacts, ShardingFacts
 
 BLOCKS = ShardingFacts(block_bytes={"0": 64})
-PIPELINE = PipelineFacts(items=[], uses={}, made_of=[], examples=1)
+PIPELINE = PipelineFacts(items=[], uses={}, examples=1)
 LAYOUTS = {
     "replicated": ({"sharding": ShardingFacts()}, False),
     "sharded by block": ({"sharding": BLOCKS}, True),

@@ -22,11 +22,11 @@ from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.backward import as_received
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
+from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule.schedules import program
-from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, rebuild_output
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
 
 EQUAL = 1e-9
@@ -62,17 +62,17 @@ def run_stages(
     waves = [Wave(staged, stage, known.through_time, chunks) for stage in stages]
     try:
         for chunk in range(chunks):
-            made: list[Tensor] = []
+            made = None
             for wave in waves:
-                given = as_received(rebuild_output(known.made_of[wave.items.start - 1], made)) if made else None
+                given = Boundary.from_message(made.to_message(), staged.device) if made else None
                 made = wave.forward(chunk, given, lambda: task.loss(model, batch))
-        (loss,) = made
+        loss = made
         for chunk in reversed(range(chunks)):
             grads = [torch.ones_like(loss)] if chunk == chunks - 1 else []
             for wave in reversed(waves):
                 grads = wave.backward(chunk, grads)
     finally:
-        staged.undo()
+        staged.close()
     return loss
 
 
@@ -86,7 +86,7 @@ def test_every_split_gives_the_gradients_of_the_full_model(chunks: int) -> None:
     loss = task.loss(model, batch)
     loss.backward()
     expected = {n: p.grad.clone() for n, p in model.named_parameters() if p.grad is not None}
-    known = learn(task, model, batch, learn_stages(task, model, lambda n: batch, batch, len(batch[0]), 1), chunks)
+    known = learn(task, model, batch, learn_stages(task, model, batch, batch), chunks)
     for stages in stage_splits(7):
         assert run_stages(task, model, batch, known, stages, chunks).item() == pytest.approx(loss.item(), rel=1e-12)
         found = {n: p.grad for n, p in model.named_parameters() if p.grad is not None}
@@ -98,13 +98,13 @@ def test_sequence_shorter_than_the_chunk_count_is_rejected() -> None:
     task = Sequences(Plain)
     model = task.model()
     batch = [torch.randn(5, TIME, 3), torch.randn(5, 1)]
-    known = learn(task, model, batch, learn_stages(task, model, lambda n: batch, batch, 5, 1), 4)
+    known = learn(task, model, batch, learn_stages(task, model, batch, batch), 4)
     assert known.chunks == [3, 3, 3, 2]
     staged = StagedModel(task, model, list(find_blocks(task, model)))
     wave = Wave(staged, range(3), known.through_time, 4)
     with pytest.raises(TaskError, match="chunks=4 is more than the 3 time steps in the input of Sequences's model"):
         wave.forward(0, None, lambda: task.loss(model, [batch[0][:, :3], batch[1]]))
-    staged.undo()
+    staged.close()
 
 
 # -- rejected before the first step
@@ -136,7 +136,7 @@ def test_unsupported_models_are_rejected_with_a_remedy(
     task = Sequences(net)
     model, (train_set, _) = task.model(), task.data()
     batch = list(train_set[:5])
-    known = learn_stages(task, model, lambda n: batch, batch, 5, 1)
+    known = learn_stages(task, model, batch, batch)
     with pytest.raises(kind, match=message):
         learn(task, model, batch, known, chunks)
 

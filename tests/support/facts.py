@@ -76,9 +76,7 @@ def facts_of(
             activation_bytes=activation_bytes // tensor,
         )
     if microbatches:
-        known["pipeline"] = PipelineFacts(
-            items=items, uses=uses, made_of=[0] * NUM_BLOCKS, examples=1, microbatches=microbatches
-        )
+        known["pipeline"] = PipelineFacts(items=items, uses=uses, examples=1, microbatches=microbatches)
     return Facts(**known | changes)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -106,14 +106,25 @@ class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: int
 
 
+class DataFlow(msgspec.Struct, kw_only=True):
+    """What crosses the boundaries of a pipeline besides the blocks' outputs (see model_parallel/pipeline/tape.py)."""
+
+    live: dict[str, int] = {}  # the last item that needs a tensor, by "item/call/repetition/index in the result"
+    opened: set[str] = set()  # the open modules, with "*" for their indices
+    has_side_gradients: bool = False  # one of the live tensors needs a gradient
+    writes_in_place: bool = False  # an item modifies a tensor of an earlier one
+
+
 class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     """A profile of a model's possible pipeline stages (see model_parallel/pipeline/stage_runner.py)."""
 
     items: list[ItemFact]
     uses: dict[str, list[int]]  # the items that use each parameter and buffer
-    made_of: list[Any]  # the output structure of each block, as described by the stage runner
+    flow: DataFlow = msgspec.field(default_factory=DataFlow)
+    invalid: dict[str, str] = {}  # the blocks after which no stage can end, with the reason
+    why_not_staged: str = ""  # why validation cannot pass through the stages; empty if it can
     loss_aside: bool = False  # Task.evaluate returns no loss, so the loss needs a separate pass
-    examples: int  # the micro-batch size of the measurement
+    examples: int = 0  # the micro-batch size of the measurement
     microbatches: int = 0  # per local batch
     is_by_size: bool = False  # that number was derived from the size of the parameters and activations
     unsplit: str = ""  # why backward cannot be split into two passes; empty if it can

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 import torch
@@ -58,27 +58,6 @@ class Row(nn.Module):
 # -- beside the blocks' results
 
 
-class Looks(Row):
-    """At numbers, between blocks: a later stage runs this code without them."""
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = self.first(x)
-        for block in self.blocks[:3]:
-            x = block(x)
-        assert x.isfinite().all()
-        for block in self.blocks[3:]:
-            x = block(x)
-        return self.end(x)
-
-
-class Checkpointed(Row):
-    def forward(self, x: Tensor) -> Tensor:
-        x = self.first(x)
-        for block in self.blocks:
-            x = checkpoint(block, x, use_reentrant=False)
-        return self.end(x)
-
-
 class Reentrant(Row):
     """Each pair runs, and exchanges, once more within backward."""
 
@@ -92,24 +71,11 @@ class Reentrant(Row):
         return self.end(x)
 
 
-class Skips(Row):
-    def forward(self, x: Tensor) -> Tensor:
-        x = early = self.first(x)
-        for block in self.blocks:
-            x = block(x)
-        return self.end(x + early)
-
-
 class Twice(Row):
     def forward(self, x: Tensor) -> Tensor:
-        for block in [*self.blocks, self.blocks[0]]:
+        for block in [*self.blocks, *self.blocks]:
             x = block(x)
         return self.end(x)
-
-
-class RunsTwice(Of):
-    def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
-        return {"loss": (self.loss(model, batch), 1), "size": (model(batch[0]).abs().sum(), len(batch[0]))}
 
 
 # -- in place
@@ -122,11 +88,6 @@ class AddsInPlace(Row):
             x = block(x)
             x += early
         return self.end(x)
-
-
-class InPlace(Block):
-    def forward(self, x: Tensor) -> Tensor:
-        return self.linear(nn.functional.relu(x, inplace=True))
 
 
 class Rectified(Block):
@@ -206,11 +167,6 @@ class KeepsAside(Row):
 
     def forward(self, x: Tensor) -> Tensor:
         return super().forward(x) + sum(block.aside for block in self.blocks)
-
-
-class Pair(NamedTuple):
-    a: Tensor
-    b: Tensor
 
 
 class Returns(Row):
@@ -453,17 +409,10 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "one worker": (Of(Centred), weft.Tensor(sequence=True), 1, Incompatible, "sequence=true needs more than one worker. Use --workers 2"),
     # blocks
     "no blocks": (Of(lambda: nn.Linear(6, 1)), P2, 2, Incompatible, "has no blocks that run in sequence.* Define blocks"),
-    "looks at numbers": (Of(Looks), P2, 2, TaskError, "reads values .*__bool__.* before the end of block 'blocks.3'.*after the last block"),
-    "checkpoint": (Of(Checkpointed), P2, 2, TaskError, "backward pass runs block 'blocks.[0-9]' again .*Move the checkpoint inside the block"),
-    "skip": (Of(Skips), P2, 2, TaskError, "After block 'blocks.3', .* uses an earlier tensor that is not that block's output.*Return that tensor from the blocks"),
-    "twice": (Of(Twice), P2, 2, TaskError, "runs block 'blocks.0' twice in one call of loss or evaluate.*into one block"),
-    "twice in evaluate": (RunsTwice(Row), P2, 2, TaskError, "runs block 'blocks.0' twice .*Compute everything from one call"),
+    "twice": (Of(Twice), P2, 2, Incompatible, "after block 'blocks.3', because the block runs 2 times.*blocks.model."),
     # in place
-    "a result": (Of(lambda: AddsInPlace(lambda: nn.Linear(6, 6))), P2, 2, TaskError, r"modifies the output of block 'blocks.0' in place \(.*add.*\).*x = x \+ y"),
-    "what a block is given": (Of(lambda: Row(InPlace)), P2, 2, TaskError, "modifies the output of block 'blocks.0' in place .relu"),
-    "something shared": (Of(FadesShared), P2, 2, TaskError, "After block 'blocks.0', .* modifies an earlier tensor in place"),
     "the batch": (Of(ScalesBatch), P2, 2, TaskError, r"modifies its batch in place \(clamp_\)"),
-    "a buffer": (Of(KeepsMean), P2, 2, TaskError, "writes to buffer 'seen' .* after the end of block 'blocks.1'.*Give each block its own buffer"),
+    "a buffer": (Of(KeepsMean), P2, 3, Incompatible, "into 3 stages.*buffer 'seen' changes in training and is used on both sides"),
     # what cannot be in parts
     "a single number": (Of(WithScale), Sharded(), 2, Incompatible, r"Parameter 'scale' of Of's model is a scalar.*Give it one"),
     "parts alone": (CallsParts(lambda: nn.ModuleList([nn.Linear(6, 4), nn.Linear(4, 1)])), Sharded(), 2, Incompatible, r"ModuleList.* never model\(...\) itself.*the model's forward"),
@@ -491,11 +440,6 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a norm in a pair of a block": (Of(lambda: Row(Normalised)), T2, 2, Incompatible, "blocks.0.up is not split because the code between them needs the full tensor"),
     "reshard": (Of(Row), Mesh(data=2, reshard=False), 2, Incompatible, "reshard=false .* data=2 does not shard any. Remove the option"),
     "a plan that torch cannot": (Planned(lambda: Mlp(16, Centre()), up="column", down="row"), T2, 2, Incompatible, "Planned.tensor_plan cannot be applied"),
-    # results
-    "dictionary": (Of(lambda: Returns(lambda x, _: {"x": x}, lambda d: d["x"])), P2, 2, Incompatible, "Block 'blocks.0' of Of's model returns a dict, .* Return one of these"),
-    "named tuple": (Of(lambda: Returns(lambda x, _: Pair(x, x), lambda d: d.a)), P2, 2, Incompatible, r"returns a Pair of 2 \(Tensor, Tensor\), .*plain tuple"),
-    "list": (Of(lambda: Returns(lambda x, _: [x], lambda d: d[0])), P2, 2, Incompatible, r"returns a list of 1 \(Tensor\)"),
-    "other in eval": (Of(lambda: Returns(lambda x, trains: (x, x) if trains else x, lambda d: d[0])), P2, 2, Incompatible, "a different structure in training than in validation"),
 }  # fmt: skip
 
 
@@ -513,9 +457,7 @@ UNIT_TIER = {
     "no pair",
     "one worker",
     "no blocks",
-    "skip",
     "twice",
-    "a result",
     "a buffer",
     "a single number",
     "a penalty",
@@ -525,7 +467,6 @@ UNIT_TIER = {
     "a hook on a gradient",
     "a lookup that writes",
     "reshard",
-    "dictionary",
 }
 
 
@@ -549,6 +490,9 @@ def test_is_refused_with_the_cure(bad: str) -> None:
             (Of(lambda: Row(Rectified)), P2, 24),
             (Of(lambda: Returns(lambda x, _: (x, x), lambda d: d[0])), P2, 24),
             (Of(lambda: Returns(lambda x, _: (x, None), lambda d: d[0])), P2, 24),
+            (Of(lambda: Returns(lambda x, trains: (x, x) if trains else x, lambda d: d[0])), P2, 24),
+            (Of(lambda: AddsInPlace(lambda: nn.Linear(6, 6))), P2, 24),
+            (Of(FadesShared), P2, 24),
         ],
         keep=2,
     ),
@@ -562,6 +506,9 @@ def test_is_refused_with_the_cure(bad: str) -> None:
         "in place within a block",
         "tuple",
         "tuple with None",
+        "another structure in validation",
+        "write to an output",
+        "write to a shared tensor",
     ],
 )
 def test_what_can_be_is_not(task: weft.Task, pattern: Pattern, batch: int) -> None:

@@ -120,7 +120,7 @@ def comparable(value):
     if isinstance(value, dict):
         ignored = ("_s", "memory_left", "skipped_blocks", "limits")
         return {key: comparable(item) for key, item in value.items() if not key.endswith(ignored)}
-    return sorted(map(comparable, value), key=str) if isinstance(value, list) else value
+    return sorted(map(comparable, value), key=str) if isinstance(value, list | set) else value
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,7 @@ from torch import Tensor, nn
 
 import weft
 from weft.patterns.facts import Casting
-from weft.patterns.model_parallel.pipeline.data_flow import trace_data_flow
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data_flow
 from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.parameters import gradient_hook_warning, max_norm_warning, sync_batch_norm_warning
@@ -123,5 +122,5 @@ def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
 
     task, model = Regression(), nn.Sequential(nn.Linear(6, 6), Net("mean"), MakesMany(1, 1))
     batch = task.data()[0][:8]
-    flow = trace_data_flow(StagedModel(task, model, ["0", "1", "2"]), batch, batch)
-    assert flow.uses["1.kept"] == [1]
+    _, uses = trace_data_flow(task, model, ["0", "1", "2"], [TaskCall(task.loss, batch, True)], ["1.kept"])
+    assert uses["1.kept"] == [1]

@@ -20,8 +20,8 @@ from weft.patterns.model_parallel.parameter_checks import (
     check_sharded_optimizer,
     check_uses,
 )
+from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
-from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
@@ -71,7 +71,6 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None
         learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
     if layout.pipeline > 1:
-        parted = learned["tensor"].parted if layout.tensor > 1 else ()
         sizes = facts
         if pattern.workload.uses_autocast and tried.microbatch == share:
             # The number of micro-batches affects the result, so it does not depend on the precision.
@@ -83,9 +82,18 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
         known = learn_stages(
-            task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
+            task,
+            model,
+            batch(examples),
+            held_out,
+            workers=layout.pipeline,
+            written=[buffer.name for buffer in facts.running],
+            tensor=learned.get("tensor"),
+            split=chunks == 1,
+            beside=tried.beside,
         )
-        known = replace(known, is_by_size=config.grain_bytes > 0 and not pattern.pipelined.microbatches)
+        is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
+        known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
     return replace(facts, **learned)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -14,12 +15,13 @@ SHAPE_ONLY_ARGUMENT: dict[Any, int] = {
     **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like), 0),
     **dict.fromkeys((Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor), 0),
     **dict.fromkeys((Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as), 1),
+    **{getattr(Tensor, name).__get__: 0 for name in ("device", "is_meta", "is_cuda", "is_cpu")},
 }
 #: Operations that need no values, and are therefore always allowed on meta tensors.
 READS_METADATA = {
     *(Tensor.numel, Tensor.nelement, Tensor.size, Tensor.stride, Tensor.dim, Tensor.ndimension, Tensor.element_size),
     *(Tensor.is_floating_point, Tensor.is_complex, Tensor.is_contiguous, Tensor.__len__),
-    *(torch.is_floating_point, torch.is_complex, torch.numel),
+    *(torch.is_floating_point, torch.is_complex, torch.numel, torch.result_type),
     *(
         getattr(Tensor, name).__get__
         for name in (
@@ -48,3 +50,19 @@ READS_VALUES = {
 
 def tensors_of(output: Any) -> list[Tensor]:
     return [t for t in tree_flatten(output)[0] if isinstance(t, Tensor)]
+
+
+def with_stand_in(func: Any, args: Sequence[Any], device: torch.device) -> Sequence[Any]:
+    """Replace a meta tensor whose values ``func`` does not read with an uninitialized tensor on ``device``."""
+    for index, each in enumerate(args):
+        if index == SHAPE_ONLY_ARGUMENT.get(func) and isinstance(each, Tensor) and each.is_meta:
+            stand_in = torch.empty((), dtype=each.dtype, device=device).expand(each.shape)
+            return (*args[:index], stand_in, *args[index + 1 :])
+    return args
+
+
+def value_inputs(func: Any, args: Sequence[Any], kwargs: Any) -> list[Tensor]:
+    """Return the tensors whose values a call of ``func`` needs."""
+    if func in READS_METADATA:
+        return []
+    return tensors_of([[each for index, each in enumerate(args) if index != SHAPE_ONLY_ARGUMENT.get(func)], kwargs])

@@ -23,11 +23,13 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
         super().__init__(self._count, unpack_unmodified)
 
     def _count(self, tensor: Tensor) -> tuple[Tensor, int]:
-        mine = local_tensor(tensor)
-        if mine.layout == torch.strided and (key := mine.untyped_storage().data_ptr()) not in self._seen:
-            self._seen.add(key)
-            self.total += self._repeats() * mine.untyped_storage().nbytes()
-        return tensor, version_of(tensor)
+        with torch._C.DisableTorchFunction():  # these calls are not part of the model
+            mine = local_tensor(tensor)
+            is_stored = mine.layout == torch.strided and not mine.is_meta
+            if is_stored and (key := mine.untyped_storage().data_ptr()) not in self._seen:
+                self._seen.add(key)
+                self.total += self._repeats() * mine.untyped_storage().nbytes()
+            return tensor, version_of(tensor)
 
 
 def unpack_unmodified(saved: tuple[Tensor, int]) -> Tensor:

@@ -139,9 +139,9 @@ class ReferenceLoop:
             staged.on_item = lambda item: seed_everything(seed + item)
             try:
                 with preserve_host_rng():
-                    made: Tensor = staged.run(loss, 0, len(items), None)
+                    made: Tensor = staged.run(loss, range(len(items)))
             finally:
-                staged.undo()
+                staged.close()
             return made
 
         return compute

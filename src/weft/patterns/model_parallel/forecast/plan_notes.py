@@ -52,6 +52,14 @@ def _stages(split: ModelSplit) -> Iterator[str]:
         first, last = pipeline.items[items.start].name, pipeline.items[items.stop - 1].name
         between = first if first == last else f"{first} to {last}"
         yield f"Stage {stage} runs on pipeline worker {chosen.program.placement[stage]}: {between}."
+    for why in dict.fromkeys(pipeline.invalid.values()):
+        blocks = [name for name, reason in pipeline.invalid.items() if reason == why]
+        yield f"No stage can end after {', '.join(blocks)}, because {why}."
+    if pipeline.why_not_staged:
+        yield (
+            f"Validation cannot pass through the stages, because {pipeline.why_not_staged}. Every worker computes all "
+            "of it, and each forward pass broadcasts the parameters one at a time."
+        )
     num = pipeline.microbatches
     flow = "micro-batches of {} examples flow" if num > 1 else "micro-batch of {} examples flows"
     yield f"{num} {flow.format(pipeline.examples)} through the stages{_time_chunks(pipeline.chunks)}."

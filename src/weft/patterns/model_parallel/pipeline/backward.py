@@ -6,19 +6,27 @@ previous stage is waiting for them, and the weight gradients are computed later.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.pipelining._backward import stage_backward_input, stage_backward_weight
-from torch.utils._pytree import tree_map_only
+
+from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.model_parallel.replica.dtensors import full_tensor
+from weft.patterns.model_parallel.torch_functions import tensors_of
 
 
-def differentiable(pairs: Iterable[tuple[Tensor, Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
-    """Unzip pairs of an output and its gradient, and drop the outputs that do not require a gradient."""
-    kept = [(t, grad) for t, grad in pairs if t.requires_grad]
-    return [t for t, _ in kept], [grad for _, grad in kept]
+def needing_gradients(result: Any) -> list[Tensor]:
+    """Return the tensors of a ``Boundary`` or a loss for which gradients are exchanged."""
+    return [t for t in tensors_of(result.tensors if isinstance(result, Boundary) else result) if t.requires_grad]
+
+
+def differentiable(outputs: Sequence[Tensor], grads: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+    """Drop the outputs that need no gradient or did not get one."""
+    kept = [(t, grad) for t, grad in zip(outputs, grads, strict=True) if t.requires_grad and grad.numel()]
+    return [t for t, _ in kept], [grad.to(t.device) for t, grad in kept]
 
 
 def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor]) -> list[Tensor]:
@@ -29,9 +37,8 @@ def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Se
         grads: The gradient of each output.
         inputs: The stage's inputs.
     """
-    if outputs:
-        torch.autograd.backward(list(outputs), list(grads))
-    return [take_grad(t) for t in inputs]
+    torch.autograd.backward(*differentiable(outputs, grads))
+    return gradients_of(inputs)
 
 
 def input_gradient(
@@ -42,15 +49,16 @@ def input_gradient(
     ``outputs``, ``grads`` and ``inputs`` are as in ``full_backward``. The first stage needs no input gradients, so its
     entire backward pass is deferred to the callback.
     """
-    if not inputs:
-        return [], lambda: torch.autograd.backward(list(outputs), list(grads))
-    roots = [t.clone() if t._is_view() else t for t in outputs]  # torch detaches them in place, which fails for views
+    outputs, grads = differentiable(outputs, grads)
+    if not inputs or not outputs:
+        return gradients_of(inputs), lambda: torch.autograd.backward(outputs, grads)
+    roots = [t.clone() if t._is_view() or t.is_leaf else t for t in outputs]  # torch detaches them in place
     _, groups = stage_backward_input(roots, list(grads), list(inputs), iter(weights))
 
     def later() -> None:
         stage_backward_weight(iter(weights), groups)
 
-    return [take_grad(t) for t in inputs], later
+    return gradients_of(inputs), later
 
 
 def take_grad(tensor: Tensor) -> Tensor:
@@ -59,6 +67,6 @@ def take_grad(tensor: Tensor) -> Tensor:
     return torch.zeros_like(tensor) if grad is None else grad
 
 
-def as_received(outputs: Any) -> Any:
-    """Detach the tensors of a stage's output and make them autograd leaves, as if the next stage had received them."""
-    return tree_map_only(Tensor, lambda t: t.detach().requires_grad_(t.is_floating_point()), outputs)
+def gradients_of(inputs: Sequence[Tensor]) -> list[Tensor]:
+    """Take the gradients of ``inputs``. An empty tensor stands for None, which optimizers do not treat as zero."""
+    return [t.new_empty(0) if t.grad is None else full_tensor(take_grad(t)) for t in inputs]

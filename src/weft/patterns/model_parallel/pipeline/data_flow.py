@@ -1,243 +1,244 @@
-"""Traces how data flows between a model's blocks, to reject models that cannot run as a pipeline."""
+"""Traces a model to find which tensors are live at each block boundary, and which modules are open (see ``tape``)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
+from torch._C import DisableTorchFunction
 from torch.multiprocessing.reductions import StorageWeakRef
-from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.weak import WeakIdKeyDictionary
 
-from weft.errors import Incompatible, TaskError
-from weft.patterns.model_parallel.pipeline.stage_runner import (
-    StagedModel,
-    describe_output,
-    made_of,
-    reads_too_early,
-    skips_a_block,
-)
-from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES, SHAPE_ONLY_ARGUMENT, tensors_of
+from weft.errors import TaskError
+from weft.patterns.facts import DataFlow
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, kind_of
+from weft.patterns.model_parallel.pipeline.tape import BLOCK_OUTPUT, Boundary, Tape
+from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
+from weft.patterns.preflight.abridgement import Abridgement
+from weft.patterns.training.activation_memory import version_of
+from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.evaluation import evaluating
+from weft.task import Task
 
-MADE_AT = "_weft_made_at"  # tensor attribute: the item that computed the tensor from parameters
+
+class TaskCall(NamedTuple):
+    """A call of ``Task.loss`` or ``Task.evaluate`` that a pipeline must be able to run."""
+
+    method: Callable[[nn.Module, Any], Any]
+    batch: Any
+    is_training: bool = False
+
+    @contextmanager
+    def on(self, model: nn.Module) -> Iterator[Callable[[], Any]]:
+        """Yield the call, with the model in the right mode, and restore the model's buffers afterward."""
+        before = {name: buffer.clone() for name, buffer in model.named_buffers()}
+        try:
+            with torch.enable_grad() if self.is_training else evaluating(model):
+                yield partial(self.method, model, self.batch)
+        finally:
+            for name, buffer in model.named_buffers():
+                buffer.detach().copy_(before[name])
 
 
-class DataFlowTracer(TorchFunctionMode):
-    """A torch function mode that records which blocks use each parameter and buffer.
+class Origin(NamedTuple):
+    """Where a tensor, a storage or an attribute was created."""
 
-    The mode raises TaskError if the model passes data across a block boundary by any means other than the block's
-    output, such as a skip connection or an in-place write.
-    """
+    item: int
+    module: str = ""  # the module that was running as one call on the tape
+    call: int = 0
 
-    def __init__(self, staged: StagedModel) -> None:
-        super().__init__()
+
+BATCH = Origin(-1)
+
+
+class DataFlowTracer(Tape):
+    """A tape that also watches the inside of modules. It adds its findings to ``staged.flow`` and to ``uses``."""
+
+    def __init__(self, staged: StagedModel, batch: Any, uses: dict[str, set[int]]) -> None:
+        super().__init__({}, range(staged.num_items), staged.device, Boundary([], {}))
         self.staged = staged
-        model = staged.model
-        # Keep references. Otherwise a buffer that forward replaces would be freed, and another tensor could reuse its
-        # id.
-        self._tensors = [*model.named_parameters(), *model.named_buffers()]
-        self.names = {id(t): n for n, t in self._tensors}
-        self.found: dict[str, set[int]] = {n: set() for n in self.names.values()}
-        #: The item that created each storage. It is BEFORE for the batch, and None for parameters and buffers.
-        self._born: dict[Memory, int | None] = {}
-        self._passed: dict[Memory, int] = {}  # the block that returned each storage
-
-    def begin(self, batch: Any) -> None:
-        """Reset the trace for a forward pass over ``batch``."""
-        model = self.staged.model
-        self._born = {storage_of(t): BEFORE for t in tensors_of(batch)}
-        self._born |= {storage_of(t): None for t in (*model.parameters(), *model.buffers())}
-        self._passed = {}
+        self.flow = staged.flow
+        self.uses = uses
+        self._here = Origin(0)
+        state = [*staged.model.named_parameters(), *staged.model.named_buffers()]
+        self._names = WeakIdKeyDictionary({tensor: name for name, tensor in state})
+        self._origins = WeakIdKeyDictionary()
+        self._keys = WeakIdKeyDictionary()
+        self._storages: dict[object, Origin | None] = {storage_of(t): BATCH for t in tensors_of(batch)}
+        self._storages |= {storage_of(tensor): None for _, tensor in state}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        now, learned = self.staged.reached, False
-        inputs = tensors_of((args, kwargs or {}))
-        for t in (
-            inputs
-            if func not in SHAPE_ONLY_ARGUMENT
-            else tensors_of([t for k, t in enumerate(args) if k != SHAPE_ONLY_ARGUMENT[func]])
-        ):
-            if id(t) in self.names:
-                self.found[self.names[id(t)]].add(now)
-                learned |= isinstance(t, nn.Parameter)
-            elif (made_at := getattr(t, MADE_AT, None)) is not None and func not in READS_METADATA:
-                if made_at < now:
-                    raise TaskError(skips_a_block(self.staged, now, func))
-                learned = True
-        if learned and func in READS_VALUES and now < len(self.staged.names):
-            raise TaskError(reads_too_early(self.staged, now + 1, func))
+        inputs = tensors_of((args, kwargs))
+        for tensor in inputs:
+            self._reach(self._origins.get(tensor))
+        # Inside a module, no tape will stand in for a missing tensor.
+        self._use(inputs if self.in_module else value_inputs(func, args, kwargs))
         versions = [version_of(t) for t in inputs]
-        result = func(*args, **(kwargs or {}))
-        for t, version in zip(inputs, versions, strict=True):
-            if version_of(t) != version:
-                self._written(storage_of(t), now, func)
-        for t in tensors_of(result):
-            self._born.setdefault(storage_of(t), now)
-        if learned:
-            mark(result, now)
+        result = super().__torch_function__(func, types, args, kwargs)
+        for tensor, version in zip(inputs, versions, strict=True):
+            if version_of(tensor) != version:
+                self._write(self._storages.get(storage_of(tensor)), func)
+        for tensor in tensors_of(result):
+            if not any(tensor is each for each in inputs):
+                self._origins.setdefault(tensor, self._here)
+                self._storages.setdefault(storage_of(tensor), self._here)
         return result
 
-    def passes(self, k: int, output: Any) -> None:
-        """Record ``output`` as the output of the block with index ``k``."""
-        mark(output, k + 1)
-        for t in tensors_of(output):
-            self._passed[storage_of(t)] = k
+    def call_module(self, name: str, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call the module with views of its inputs, and return views of its results.
 
-    def _written(self, memory: Memory, now: int, func: Any) -> None:
-        names, how = self.staged.names, getattr(func, "__name__", func)
-        who, born = f"{type(self.staged.task).__name__}'s model", self._born.get(memory, now)
-        if memory in self._passed:
+        Other code then meets the module's own tensors only if they escape, for example through a hook.
+        """
+        leaves = tree_leaves((args, kwargs))
+        inputs = tensors_of(leaves)
+        self._hand_over(inputs)
+        here = Origin(self.item, name, len(self.calls))
+        inner = {id(t): self._view(t, here) for t in inputs}
+        outer = {id(t): t for t in inputs} | {id(inner[id(t)]): t for t in inputs}
+
+        def leave(tensor: Tensor) -> Tensor:
+            if id(tensor) not in outer:
+                if tensor in self._names or self._origins.get(tensor, here) != here:
+                    self._open(here)
+                outer[id(tensor)] = self._view(tensor, Origin(self.item))
+            return outer[id(tensor)]
+
+        def isolated(*args: Any, **kwargs: Any) -> Any:
+            self._here = here
+            output = call(*(inner.get(id(a), a) for a in args), **{k: inner.get(id(a), a) for k, a in kwargs.items()})
+            self._here = Origin(self.item)
+            return tree_map_only(Tensor, leave, output)
+
+        output = super().call_module(name, module, isolated, args, kwargs)
+        changes_arguments = list(map(id, leaves)) != list(map(id, tree_leaves((args, kwargs))))
+        # Blocks often get a cache that nothing else reads. Other modules are cheap to replay.
+        is_in_block = f"{name}.".startswith(tuple(f"{block}." for block in self.staged.names))
+        gets_objects = not is_in_block and not all(isinstance(each, (Tensor, *PLAIN)) for each in leaves)
+        if changes_arguments or gets_objects or not self.is_complete or self.item != here.item:
+            self._open(here)
+        return output
+
+    def end_item(self, output: Any) -> None:
+        self._hand_over(tensors_of(output))
+        for tensor in tensors_of(output):
+            self._keys[tensor] = []
+        super().end_item(output)
+        self._here = Origin(self.item)
+
+    def trace(self, code: Callable[[], Any]) -> Any:
+        """Run ``code``, and also follow the values that modules pass on in their attributes."""
+        origins: dict[tuple[int, str], Origin] = {}
+        set_attribute = nn.Module.__setattr__
+
+        def write(module: nn.Module, key: str, value: Any) -> None:
+            origins[id(module), key] = self._here
+            set_attribute(module, key, value)
+
+        def read(module: nn.Module, key: str) -> Any:
+            self._reach(origins.get((id(module), key)))
+            return object.__getattribute__(module, key)
+
+        with patch.multiple(nn.Module, __setattr__=write, __getattribute__=read):
+            result = self.staged.run_with(self, code)
+        self._hand_over(tensors_of(result))
+        return result
+
+    def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
+        return True
+
+    def _view(self, tensor: Tensor, origin: Origin) -> Tensor:
+        with DisableTorchFunction():
+            view = tensor.view_as(tensor) if storage_of(tensor) else tensor.clone()
+        self._origins[view] = origin
+        return view
+
+    def _keep(self, key: str, tensor: Tensor, last_item: int) -> None:
+        self._keys.setdefault(tensor, []).append((key, max(self.item, last_item)))
+
+    def _hand_over(self, tensors: list[Tensor]) -> None:
+        for tensor in tensors:
+            self._reach(self._origins.get(tensor))
+        self._use(tensors)
+
+    def _use(self, tensors: list[Tensor]) -> None:
+        for tensor in tensors:
+            if tensor in self._names:
+                self.uses[self._names[tensor]].add(self.item)
+            for key, last_item in self._keys.get(tensor, ()):
+                if self.item > self.flow.live.get(key, last_item):
+                    self.flow.live[key] = self.item
+                    self.flow.has_side_gradients |= tensor.requires_grad
+
+    def _reach(self, origin: Origin | None) -> None:
+        if origin is not None and origin != self._here:
+            self._open(origin)
+
+    def _open(self, origin: Origin) -> None:
+        if origin.module:
+            self.flow.opened.add(kind_of(origin.module))
+
+    def _write(self, origin: Origin | None, func: Any) -> None:
+        if origin == BATCH:
             raise TaskError(
-                f"{who} modifies the output of block {names[self._passed[memory]]!r} in place ({how}). A pipeline may "
-                f"send that output to another worker and needs it unchanged. {OUT_OF_PLACE}"
+                f"{type(self.staged.task).__name__}'s model modifies its batch in place ({func.__name__}), but every "
+                "pipeline stage reads the batch again. Pass a clone() of that tensor to the model."
             )
-        if born == BEFORE:
-            raise TaskError(
-                f"{who} modifies its batch in place ({how}), but every pipeline stage reads the batch again. "
-                f"{OUT_OF_PLACE}"
-            )
-        if born is not None and born < now:
-            raise TaskError(
-                f"After block {names[now - 1]!r}, {who} modifies an earlier tensor in place ({how}). That tensor may "
-                "belong to a previous pipeline stage on another worker, which would not see the change. "
-                f"{OUT_OF_PLACE}"
-            )
+        if origin is not None and origin != self._here:
+            self._open(self._here)
+            self.flow.writes_in_place |= origin.item < self.item
 
 
-OUT_OF_PLACE = "Create a new tensor: use x = x + y instead of x += y, and ReLU() instead of ReLU(inplace=True)."
-
-
-BEFORE = -1  # precedes every item
-Memory = StorageWeakRef | None
-
-
-def version_of(tensor: Tensor) -> int:
-    """Return the version counter of ``tensor``, which is used to detect in-place writes.
-
-    Tensors created in inference mode have no version counter, so the result is always 0 for them.
-    """
-    return 0 if tensor.is_inference() else tensor._version
-
-
-def storage_of(tensor: Tensor) -> Memory:
+def storage_of(tensor: Tensor) -> StorageWeakRef | None:
     """Return the storage that ``tensor`` shares with its views, or None if it is not strided."""
     return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
 
 
-def mark(output: Any, item: int) -> None:
-    """Record on each non-parameter tensor in ``output`` that it belongs to the model part with index ``item``.
+def trace_data_flow(
+    task: Task, model: nn.Module, names: Sequence[str], calls: Sequence[TaskCall], written: Collection[str]
+) -> tuple[DataFlow, dict[str, list[int]]]:
+    """Return the data flow of ``calls`` through the blocks ``names``, and the items that use each parameter and buffer.
 
-    The tracer uses this tag to detect a tensor that bypasses a block, as in a skip connection.
+    ``written`` names the buffers that a training step writes to.
     """
-    for t in tensors_of(output):
-        if not isinstance(t, nn.Parameter):
-            setattr(t, MADE_AT, item)
+    flow = DataFlow()
+    opened = None
+    while opened != flow.opened:  # opening a module reveals the modules inside it
+        opened = flow.opened
+        flow = DataFlow(opened=set(opened))
+        found: dict[str, set[int]] = defaultdict(set)
+        with closing(StagedModel(task, model, names, flow)) as staged:
+            staged.track_buffers(written, dict.fromkeys(written, (0,)))
+            for call in calls:
+                with call.on(model) as code:
+                    DataFlowTracer(staged, call.batch, found).trace(code)
+
+    uses = {}
+    for name, _ in (*model.named_parameters(), *model.named_buffers()):
+        # Other batches may need an unused tensor, so it goes with its block, or with the first item.
+        home = (k for k, block in enumerate(names) if name.startswith(f"{block}."))
+        uses[name] = sorted(found[name]) or [next(home, 0)]
+    return flow, uses
 
 
-@contextmanager
-def buffers_restored(model: nn.Module) -> Iterator[dict[str, Tensor]]:
-    """Save the model's buffers, yield the saved copies by name, and restore the buffers on exit."""
-    before = {n: b.clone() for n, b in model.named_buffers()}
-    yield before
-    for n, b in model.named_buffers():
-        b.copy_(before[n])
-
-
-class DataFlow(NamedTuple):
-    """The result of tracing a model's data flow.
-
-    Attributes:
-        uses: For each parameter and buffer, the indices of the items (see ``stage_runner``) that use it.
-        written: The names of the buffers that a training step writes to.
-        made_of: The output structure of each block.
-        loss_aside: Whether ``task.evaluate`` omits the loss, so that validation needs an extra forward pass.
-    """
-
-    uses: dict[str, list[int]]
-    written: list[str]
-    made_of: list[Any]
-    loss_aside: bool
-
-
-def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
-    """Trace ``task.loss`` on the training batch ``batch``, and ``task.evaluate`` on the validation batch ``held_out``.
-
-    Raise Incompatible or TaskError if data passes between blocks other than through their outputs.
-    """
-    task, model = staged.task, staged.model
-    watched = TracedRun(staged)
-    with buffers_restored(model) as before:
-        output, _ = watched.run(lambda: task.loss(model, batch), batch)
-        written = [n for n, b in model.named_buffers() if not torch.equal(b, before[n])]
-        with evaluating(model):
-            made_then, parts = watched.run(lambda: task.evaluate(model, held_out), held_out)
-            if loss_aside := "loss" not in parts:
-                watched.run(lambda: task.loss(model, held_out), held_out)
-        if differ := [k for k, (a, b) in enumerate(zip(output, made_then, strict=True)) if a != b]:
-            raise Incompatible(
-                f"Block {staged.names[differ[0]]!r} of {type(task).__name__}'s model returns a different structure in "
-                "training than in validation. A pipeline always sends the same number of tensors. Return the same "
-                "structure in both modes."
-            )
-        uses = {n: sorted(at) or [default_item(staged, n)] for n, at in watched.flow.found.items()}
-        check_written(staged, written, uses)
-    return DataFlow(uses, written, output, loss_aside)
-
-
-class TracedRun:
-    """Runs the task's code under a ``DataFlowTracer``, and records the structure of each block's output."""
-
-    def __init__(self, staged: StagedModel) -> None:
-        self.staged, self.flow = staged, DataFlowTracer(staged)
-        self._who = type(staged.task).__name__
-        self._kinds: list[Any] = []
-
-    def run(self, code: Callable[[], Any], batch: Any) -> tuple[list[Any], Any]:
-        """Run ``code``, and return the output structure of each block and the result of ``code``."""
-        self._kinds = []
-        self.staged.compute = self._compute
-        self.flow.begin(batch)
-        with self.flow, torch.no_grad():
-            returned = self.staged.run(code, 0, self.staged.num_items, None)
-        if len(self._kinds) < len(self.staged.blocks):
-            raise Incompatible(
-                f"{self._who} does not run block {self.staged.names[len(self._kinds)]!r} in every call of loss and "
-                "evaluate. Remove it from the task's blocks(model)."
-            )
-        return list(self._kinds), returned
-
-    def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        output = forward(*args, **kwargs)
-        self._kinds.append(made_of(output))
-        if self._kinds[-1] is None:
-            raise Incompatible(
-                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(output)}, but a "
-                "pipeline can send only a tensor or a plain tuple of tensors. Return one of these (a tuple may "
-                "contain None), or choose other blocks in the task's blocks(model)."
-            )
-        self.flow.passes(k, output)
-        return output
-
-
-def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[int]]) -> None:
-    """Raise TaskError if a buffer that training updates is used on both sides of a block boundary."""
-    for name in written:
-        if len(uses[name]) > 1:
-            raise TaskError(
-                f"{type(staged.task).__name__}'s model writes to buffer {name!r} in a training step, and uses it both "
-                f"before and after the end of block {staged.names[uses[name][0]]!r}. A pipeline that splits there "
-                "would keep two separate copies. Give each block its own buffer, or merge the blocks that share it "
-                "in the task's blocks(model)."
-            )
-
-
-def default_item(staged: StagedModel, name: str) -> int:
-    """Return the index of the model part that should hold a parameter or buffer that was not used during tracing.
-
-    Other batches may still need the tensor, so it is assigned to the block that contains it, or to the first part if it
-    is outside all blocks.
-    """
-    return next((k for k, block in enumerate(staged.names) if name.startswith(f"{block}.")), 0)
+def extend_to_skipped_blocks(staged: StagedModel, uses: dict[str, list[int]]) -> None:
+    """Give the blocks that an abridged model skips the data flow of the blocks that stand for them."""
+    abridgement = Abridgement.of(staged.model)
+    names = [*staged.names, ""]
+    for key in list(staged.flow.live):
+        item, _, call = key.partition("/")
+        source = names[int(item)]
+        if abridgement.count(source) > 1 and staged.is_open(source) and BLOCK_OUTPUT not in call:
+            for k, name in enumerate(names):
+                if abridgement.source(name) == source:
+                    staged.flow.live[f"{k}/{call}"] = len(staged.names)  # any later item may read it
+    for used in uses.values():
+        if len(used) > 2:  # the blocks share this tensor, and may reach it other than through their arguments
+            users = set(abridgement.extend([names[k] for k in used]))
+            used[:] = [k for k, name in enumerate(names) if k in used or name in users]

@@ -16,19 +16,22 @@ from torch import Tensor, nn
 from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_together
 from weft.errors import CommError, PeerLost
 from weft.patterns.context import Context
-from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
+from weft.patterns.model_parallel.pipeline.backward import (
+    full_backward,
+    input_gradient,
+    needing_gradients,
+)
 from weft.patterns.model_parallel.pipeline.schedule.channels import Transfer, channel_order, issue_order
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore, rebuild_output
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
+from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
-from weft.patterns.model_parallel.torch_functions import tensors_of
-from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.parameter_replacement import replace_parameters
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
-from weft.patterns.training.running_buffers import buffer_slots, discard_writes
+from weft.patterns.training.running_buffers import discard_writes
 
 
 class ForwardResult(NamedTuple):
@@ -68,19 +71,17 @@ class PipelineExecutor:
     ) -> None:
         task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.config.deadline_s
         assert facts is not None
-        self.task, self.model, self.pipeline_rank, self.made_of = task, model, pipeline_rank, facts.made_of
+        self.task, self.model, self.pipeline_rank = task, model, pipeline_rank
         self.through_time, self.num_items = facts.through_time, len(facts.items)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
         #: The trainable parameters of each stage.
         self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
         self.program, self.stages = chosen.program, chosen.stages
-        self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
+        self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)
         self.staged.device = ctx.device  # this worker's stages may have no parameters
         #: Called before each micro-batch, to check for side effects of the task's code.
         self.before_forward: Callable[[], None] = lambda: None
-        self.staged.running = [
-            (at, max(facts.uses[n])) for n, each in buffer_slots(model, running).items() for at in each
-        ]
+        self.staged.track_buffers(running, facts.uses)
         orders = channel_order(self.program)
         self.rank, self.order = pipeline_group[pipeline_rank], issue_order(self.program, pipeline_rank)
         kind = NcclChannel if ctx.link.transport == "nccl" else TensorChannel
@@ -126,11 +127,6 @@ class PipelineExecutor:
             channel.flush()
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
 
-    def take(self, sender: int, tag: Any) -> list[Tensor]:
-        """Return the message ``tag`` from the pipeline rank ``sender``. Only NCCL preserves its tensors' devices."""
-        message = (channel := self.incoming[sender]).take(tag)
-        return [t if isinstance(channel, NcclChannel) else t.to(self.staged.device) for t in message]
-
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
         """Reseed the random generators with ``seed_item`` before each part of the model that runs in this context.
@@ -155,25 +151,18 @@ class PipelineExecutor:
             return self._evaluate(code)
 
     def _evaluate(self, code: Callable[[], Any]) -> Any:
-        kept: dict[int, list[Tensor]] = {}
         result = None
         for stage in self.own_stages:
-            items = self.stages[stage]
-            inputs = None
-            if stage > 0:
-                before = self.program.placement[stage - 1]
-                if before != self.pipeline_rank:
-                    self.incoming[before].expect(1)
-                    self.incoming[before].post(("evaluate", stage))
-                tensors = kept.pop(stage) if before == self.pipeline_rank else self.take(before, ("evaluate", stage))
-                inputs = rebuild_output(self.made_of[items.start - 1], tensors)
-            output = self.staged.run(code, items.start, items.stop, inputs)
-            if stage == self.last:
-                result = output
-            elif (after := self.program.placement[stage + 1]) == self.pipeline_rank:
-                kept[stage + 1] = tensors_of(output)
-            else:
-                self.outgoing[after].send(("evaluate", stage + 1), [local_tensor(t) for t in tensors_of(output)])
+            before = self.program.placement[stage - 1]
+            if stage > 0 and before != self.pipeline_rank:
+                channel = self.incoming[before]
+                channel.expect(1)
+                channel.post(("evaluate", stage))
+                result = Boundary.from_message(channel.take(("evaluate", stage)), self.staged.device)
+            result = self.staged.run(code, self.stages[stage], result)
+            if stage < self.last and (after := self.program.placement[stage + 1]) != self.pipeline_rank:
+                self.outgoing[after].send(("evaluate", stage + 1), result.to_message())
+                result = None
         for channel in self.channels:
             channel.flush()
         return result
@@ -213,18 +202,17 @@ class PipelineStep:
         elif self.executor.program.chunks > 1:
             output = self._wave_backward(*key, inputs)
         elif action.kind == "W":
-            self.later.pop(key)()
+            self.later.pop(key, lambda: None)()
         else:
             ran = self.ran.pop(key)
             if inputs is None:
-                inputs = [torch.full_like(ran.output[0], self.shares[action.microbatch])]
-            outputs, grads = differentiable(zip(ran.output, inputs, strict=True))
-            if action.kind == "B":
-                output = full_backward(outputs, grads, ran.inputs)
+                inputs = [torch.full_like(loss, self.shares[action.microbatch]) for loss in ran.output]
+            # PyTorch's split backward pass loses the gradients of outputs that do not depend on the inputs.
+            if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
+                output = full_backward(ran.output, inputs, ran.inputs)
             else:
-                output, self.later[key] = input_gradient(
-                    outputs, grads, ran.inputs, self.executor.weights[action.stage]
-                )
+                weights = self.executor.weights[action.stage]
+                output, self.later[key] = input_gradient(ran.output, inputs, ran.inputs, weights)
         if (gives := self.executor.program.produces(action)) is not None:
             self.kept[gives] = output
 
@@ -240,13 +228,13 @@ class PipelineStep:
             return self.kept.pop(needs)
         stages = self.executor.program.placement
         sender = stages[needs.stage - 1] if needs.forward else stages[needs.stage + 1]
-        return self.executor.take(sender, tuple(needs))
+        return self.executor.incoming[sender].take(tuple(needs))
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
         executor, items = self.executor, self.executor.stages[stage]
         executor.before_forward()
         microbatch, chunk = divmod(piece, executor.program.chunks)
-        inputs = as_received(rebuild_output(executor.made_of[items.start - 1], received)) if received else None
+        inputs = Boundary.from_message(received, executor.staged.device) if received else None
         self.piece = piece
 
         def loss() -> Tensor:
@@ -254,20 +242,16 @@ class PipelineStep:
 
         # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
-        if executor.program.chunks > 1:
-            with discard_writes(written), self.precision():
-                tensors = self._wave(stage, microbatch).forward(chunk, inputs, loss)
-            if stage == executor.last and tensors:
-                self._record_loss(tensors[0], microbatch)
-            return [local_tensor(t).detach() for t in tensors]
         with discard_writes(written), self.precision():
-            output = executor.staged.run(loss, items.start, items.stop, inputs)
-        if stage == executor.last:
-            self._record_loss(output, microbatch)
-        tensors = tensors_of(output)
-        leaves = [t for t in tensors_of(inputs) if t.requires_grad]
-        self.ran[stage, microbatch] = ForwardResult(leaves, [t for t in tensors if t.is_floating_point()])
-        return [local_tensor(t).detach() for t in tensors]
+            if executor.program.chunks > 1:
+                output = self._wave(stage, microbatch).forward(chunk, inputs, loss)
+            else:
+                output = executor.staged.run(loss, items, inputs)
+                self.ran[stage, microbatch] = ForwardResult(needing_gradients(inputs), needing_gradients(output))
+        if stage == executor.last and chunk == executor.program.chunks - 1:
+            check_loss(output, executor.task)
+            self.losses[microbatch] = output.detach()
+        return output.to_message() if isinstance(output, Boundary) else []
 
     def seed_item(self, item: int) -> None:
         """Seed the random generators before the model part with index ``item`` runs.
@@ -278,10 +262,6 @@ class PipelineStep:
         chunks, items = self.executor.program.chunks, self.executor.num_items
         piece = self.piece if item in self.executor.through_time else self.piece - self.piece % chunks
         seed_everything(self.seed + piece * items + item)
-
-    def _record_loss(self, output: Any, microbatch: int) -> None:
-        check_loss(output, self.executor.task)
-        self.losses[microbatch] = output.detach()
 
     def _wave(self, stage: int, microbatch: int) -> Wave:
         executor, key = self.executor, (stage, microbatch)

@@ -1,27 +1,26 @@
-"""A single-process dry run that splits the model after every block and runs each part as a pipeline stage.
-
-A stage runs the code of earlier stages on the meta device. Before any worker starts, the dry run catches code that
-fails on that device, and data that bypasses the blocks' outputs (in a module attribute, for example).
-"""
+"""A single-process dry run that compares a model's stages with the whole model, to find the valid boundaries."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+import itertools
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
-from weft.errors import Incompatible, WeftError
-from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
-from weft.patterns.training.evaluation import evaluating
+from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients
+from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.training.parameter_replacement import replaced_parameters
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
-from weft.patterns.training.running_buffers import buffer_slots
 
-#: The tolerance between staged and unsplit results. It exceeds float32 rounding from a different summation order.
-TOLERANCE = 1e-3
+TOLERANCE = 1e-3  # exceeds float32 rounding from a different summation order
+GRADIENT_TOLERANCE = 0.05  # the same for bfloat16
+SAMPLE_SIZE = 1009  # the elements of each gradient that are compared
 
 
 def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Parameter]:
@@ -31,83 +30,72 @@ def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Pa
     }
 
 
-def check_stages(
-    staged: StagedModel,
-    uses: Mapping[str, Sequence[int]],
-    written: Collection[str],
-    batch: Any,
-    held_out: Any,
-    loss_aside: bool,
-) -> None:
-    """Raise Incompatible or TaskError unless running in stages gives the same loss and metrics as the unsplit model.
+class DryRun:
+    """Runs ``call`` in stages that have only the parameters that they use. It overwrites the model's gradients."""
 
-    Args:
-        uses: For each parameter and buffer, the items that use it.
-        written: The names of the buffers that a training step writes to.
-        held_out: A validation batch.
-        loss_aside: Whether ``task.evaluate`` omits the loss, so that the validation loss must be checked separately.
-    """
-    task, model = staged.task, staged.model
-    before = {n: b.clone() for n, b in model.named_buffers()}
-    staged.running = [(at, max(uses[n])) for n, each in buffer_slots(model, written).items() for at in each]
-    try:
-        check_same(staged, uses, "loss", lambda: task.loss(model, batch))
-        with evaluating(model):
-            check_same(staged, uses, "evaluate", lambda: task.evaluate(model, held_out))
-            if loss_aside:
-                check_same(staged, uses, "loss", lambda: task.loss(model, held_out))
-    finally:
-        staged.running = []
-        for n, b in model.named_buffers():
-            b.copy_(before[n])
+    def __init__(self, staged: StagedModel, uses: Mapping[str, Sequence[int]], call: TaskCall) -> None:
+        self.staged = staged
+        self.uses = uses
+        self.call = call
+        self.values, self.gradients = self._run([])
 
+    def invalid_boundaries(self) -> dict[str, str]:
+        """Return the blocks after which no stage can end, each with the reason."""
+        why = self.why_not()
+        if not why:
+            return {}
+        reasons = {name: self.why_not(k + 1) for k, name in enumerate(self.staged.names)}
+        return {name: reason for name, reason in reasons.items() if reason} or dict.fromkeys(reasons, why)
 
-def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> None:
-    who = type(staged.task).__name__
-    with torch.no_grad(), preserve_host_rng(), torch.random.fork_rng(devices=[]):
-        staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
+    def why_not(self, *cuts: int) -> str:
+        """Return what goes wrong if stages begin at the items ``cuts``, or at every item. Empty means nothing."""
         try:
-            with buffers_restored(staged.model):
-                whole = values_of(staged.run(code, 0, staged.num_items, None))
-            parts = values_of(run_in_stages(staged, uses, method, code))
-        finally:
-            staged.on_item = ignore
-    for one, other in zip(whole, parts, strict=True):
-        if not torch.allclose(one, other, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
-            raise Incompatible(
-                f"{who}.{method} returns {format_value(one)} with the full model but {format_value(other)} in stages. "
-                "Either the blocks exchange data other than through their outputs (in a module attribute or a list, "
-                "for example), or the result depends on state that changes between calls. Return such data from the "
-                "blocks, or use --pattern sharded."
-            )
-
-
-def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
-    """Run ``code`` as a sequence of stages, split after every block, and return the last stage's result."""
-    output = None
-    for item in range(staged.num_items):
-        elsewhere = [n for n, items in uses.items() if item not in items]
-        try:
-            with replaced_parameters(staged.model, meta_parameters(staged.model, elsewhere)):
-                output = staged.run(code, item, item + 1, output)
-        except (WeftError, torch.OutOfMemoryError):
+            values, gradients = self._run(cuts or range(1, self.staged.num_items))
+        except torch.OutOfMemoryError:
             raise
-        except Exception as error:  # the task's code can raise anything on the meta device
-            after = f"begins after block {staged.names[item - 1]!r}" if item else f"ends with block {staged.names[0]!r}"
-            raise Incompatible(
-                f"{type(staged.task).__name__}.{method} cannot run as a stage that {after}. Each pipeline stage runs "
-                "the code of the other stages on the meta device, where tensors have no values. That raised "
-                f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0][:300]}. Change that code so that "
-                "it does not read tensor values, or use --pattern sharded."
-            ) from error
-    return output
+        except Exception as error:  # the task's code can raise anything in a replay
+            return f"the task fails in stages ({type(error).__name__}: {one_line(error).partition('. ')[0]})"
+        if not torch.allclose(values, self.values, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
+            return "the result differs in stages, as it does if the task keeps state between calls"
+        floor = TOLERANCE * max((float(each.norm()) for each in self.gradients.values()), default=0)
+        for name, expected in self.gradients.items():
+            allowed = GRADIENT_TOLERANCE * expected.norm() + floor
+            if name not in gradients or (expected - gradients[name]).norm() > allowed:
+                return (
+                    f"the gradient of {name} differs in stages, as it does if a checkpoint or a custom autograd "
+                    "function spans the boundary"
+                )
+        return ""
 
+    @preserve_host_rng()
+    def _run(self, cuts: Sequence[int]) -> tuple[Tensor, dict[str, Tensor]]:
+        """Return the loss or the metrics, and a sample of each gradient."""
+        staged = self.staged
+        staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
+        staged.model.zero_grad()
+        received = None
+        passes = []
+        with self.call.on(staged.model) as code, torch.random.fork_rng(devices=[]):
+            for items in itertools.starmap(range, itertools.pairwise([0, *cuts, staged.num_items])):
+                with self._holding(items):
+                    result = staged.run(code, items, received)
+                passes.append((items, needing_gradients(received), needing_gradients(result)))
+                if isinstance(result, Boundary):
+                    sent = [t.clone(memory_format=torch.contiguous_format) for t in result.to_message()]
+                    received = Boundary.from_message(sent, staged.device)
+            grads = [torch.ones_like(loss) for loss in needing_gradients(result)]
+            for items, inputs, outputs in reversed(passes) if self.call.is_training else ():
+                with self._holding(items):
+                    grads = full_backward(outputs, grads, inputs)
 
-def values_of(output: Any) -> list[Tensor]:
-    """Return a loss, or the sums and counts of a dict of metrics, as a list of float64 tensors."""
-    values = [each for pair in output.values() for each in pair] if isinstance(output, Mapping) else [output]
-    return [torch.as_tensor(value, dtype=torch.float64).detach().cpu() for value in values]
+        values = [torch.as_tensor(each).detach().cpu().double().flatten() for each in tree_leaves(result)]
+        samples = {
+            name: p.grad.to_dense().flatten()[:: p.numel() // SAMPLE_SIZE | 1].clone()
+            for name, p in staged.model.named_parameters()
+            if p.grad is not None
+        }
+        return torch.cat([torch.empty(0), *values]), samples
 
-
-def format_value(tensor: Tensor) -> str:
-    return f"{tensor.item():.6g}" if tensor.numel() == 1 else "a tensor of values"
+    def _holding(self, items: range) -> AbstractContextManager[None]:
+        elsewhere = {name for name, used in self.uses.items() if not any(item in items for item in used)}
+        return replaced_parameters(self.staged.model, meta_parameters(self.staged.model, elsewhere))

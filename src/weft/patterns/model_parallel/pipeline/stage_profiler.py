@@ -1,133 +1,49 @@
-"""Finds where a model can be split into pipeline stages, and profiles the time and memory of each part."""
+"""Profiles the time and memory of each item of a pipeline."""
 
 from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from weft.errors import Incompatible
 from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
-from weft.patterns.facts import ItemFact, PipelineFacts
-from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
-from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
-from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
-from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel, T, call_directly
-from weft.patterns.model_parallel.torch_functions import tensors_of
+from weft.patterns.facts import ItemFact
+from weft.patterns.model_parallel.pipeline.backward import (
+    full_backward,
+    input_gradient,
+    needing_gradients,
+)
+from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel
+from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.activation_memory import local_tensor
+from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.gpu_clock import synchronized_time
-from weft.task import Task
+
+T = TypeVar("T")
 
 MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # minimum and maximum profiling passes, and the time budget
-
-
-def learn(
-    task: Task,
-    model: nn.Module,
-    batch_of: Callable[[int], Any],
-    held_out: Any,
-    examples: int,
-    microbatches: int,
-    *,
-    parted: Collection[str] = (),
-    split: bool = True,
-    beside: int = 0,
-) -> PipelineFacts:
-    """Find where the model can be split and profile each part, leaving the model's gradients unchanged.
-
-    Args:
-        batch_of: A function that returns a training batch with the given number of examples.
-        held_out: A validation batch.
-        examples: The number of examples per micro-batch.
-        parted: The blocks after which the model must not be split.
-        split: Whether to also time the input and weight gradients separately.
-        beside: The number of other workers that compute on this host at the same time.
-    """
-    batch = batch_of(examples)
-    staged = StagedModel(task, model, blocks_in_order(task, model, batch, parted))
-    gradients = {n: p.grad for n, p in model.named_parameters()}
-    try:
-        flow = trace_data_flow(staged, batch, held_out)
-        check_stages(staged, flow.uses, flow.written, batch, held_out, flow.loss_aside)
-        trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(staged.num_items)]
-        with background_load(beside, lambda: background_forward(staged, batch)):
-            items, unsplit = profile(staged, batch, weights, split)
-    finally:
-        staged.undo()
-        for n, p in model.named_parameters():
-            p.grad = gradients[n]
-    # A skipped block has the costs of the block that stands for it.
-    abridgement = Abridgement.of(model)
-    measured = {item.name: item for item in items}
-    items = [replace(measured[abridgement.source(item.name)], name=item.name) for item in items]
-    for used in flow.uses.values():
-        if len(used) > 2:  # the blocks share this tensor, and may reach it other than through their arguments
-            users = set(abridgement.extend([items[k].name for k in used]))
-            used[:] = [k for k, item in enumerate(items) if k in used or item.name in users]
-    return PipelineFacts(
-        items=items,
-        uses=flow.uses,
-        made_of=flow.made_of,
-        loss_aside=flow.loss_aside,
-        examples=examples,
-        microbatches=microbatches,
-        unsplit=unsplit,
-    )
-
-
-def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection[str]) -> list[str]:
-    """Return the names of the blocks after which the model can be split, in execution order.
-
-    Raise Incompatible if the model has no such block.
-    """
-    blocks = [name for name in find_blocks(task, model) if name not in parted]
-    if not blocks:
-        raise Incompatible(
-            f"{type(task).__name__}'s model has no blocks that run in sequence, so it cannot be split into stages. "
-            "Define blocks(model) on the task, or use --pattern sharded."
-        )
-    if type(task).blocks is not Task.blocks:
-        return blocks
-    with buffers_restored(model):
-        return execution_order(task, model, batch, blocks)
-
-
-@torch.no_grad()
-def execution_order(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) -> list[str]:
-    """Sort the block ``names`` into execution order. Blocks that do not run come last."""
-    modules, begun = dict(model.named_modules()), dict[str, None]()
-    handles = [modules[n].register_forward_pre_hook(lambda *_, n=n: begun.setdefault(n)) for n in names]
-    try:
-        task.loss(model, batch)
-    finally:
-        for handle in handles:
-            handle.remove()
-    return [*begun, *(n for n in names if n not in begun)]
 
 
 @torch.no_grad()
 def background_forward(staged: StagedModel, batch: Any) -> None:
     """Run a forward pass to simulate the load of another worker. This is called in a forked process."""
     torch.set_num_threads(1)  # only the forking thread survives a fork
-    staged.compute = call_directly
-    staged.run(lambda: staged.task.loss(staged.model, batch), 0, staged.num_items, None)
+    staged.task.loss(staged.model, batch)
 
 
 def profile(
     staged: StagedModel,
     batch: Any,
-    weights: Sequence[Sequence[nn.Parameter]],
+    uses: Mapping[str, Sequence[int]],
     split: bool,
+    beside: int,
 ) -> tuple[list[ItemFact], str]:
     """Measure the time and memory that each part of the model needs for one micro-batch.
 
@@ -141,13 +57,16 @@ def profile(
     whole: list[TimedPass] = []
     halves: list[TimedPass] = []
     unsplit, begin = "", time.monotonic()
-    while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
-        if split and not unsplit:
-            try:
-                halves.append(TimedPass(staged, batch, weights, split=True))
-            except CannotSplitBackward as error:
-                unsplit, halves = str(error), []
-        whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
+    trained = {n: p for n, p in staged.model.named_parameters() if p.requires_grad}
+    weights = [[p for n, p in trained.items() if k in uses[n]] for k in range(staged.num_items)]
+    with background_load(beside, lambda: background_forward(staged, batch)):
+        while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
+            if split and not unsplit:
+                try:
+                    halves.append(TimedPass(staged, batch, weights, split=not staged.flow.has_side_gradients))
+                except CannotSplitBackward as error:
+                    unsplit, halves = str(error), []
+            whole.append(TimedPass(staged, batch, weights, split=False, count=not whole))
     counted = whole.pop(0)
     del halves[:1]
     num = staged.num_items
@@ -177,7 +96,10 @@ def profile(
                 activation_bytes=counted.saved[k],
             )
         )
-    return items, unsplit
+    # A skipped block has the costs of the block that stands for it.
+    source = Abridgement.of(staged.model).source
+    measured = {item.name: item for item in items}
+    return [replace(measured[source(i.name)], name=i.name, output_bytes=i.output_bytes) for i in items], unsplit
 
 
 class CannotSplitBackward(Exception):
@@ -187,8 +109,7 @@ class CannotSplitBackward(Exception):
 class TimedPass:
     """Runs one forward and backward pass, and times each part of the model separately.
 
-    Each block's output is detached, so that the backward pass can run one part at a time. If ``count`` is true, the
-    bytes saved for the backward pass are also counted, which inflates the times slightly.
+    If ``count`` is true, the bytes saved for the backward pass are also counted, which inflates the times slightly.
     """
 
     def __init__(
@@ -200,20 +121,13 @@ class TimedPass:
         count: bool = False,
     ) -> None:
         num = staged.num_items
-        model = staged.model
         self.staged, self.split = staged, split
-        self.inputs: list[list[Tensor]] = [[]]
+        self.inputs: list[list[Tensor]] = []
         self.output: list[list[Tensor]] = []
-        self.forward_s, self.saved = [0.0] * num, [0] * num
+        self.forward_s, self.saved, self.output_bytes = [0.0] * num, [0] * num, [0] * num
         self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
-        self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
-        staged.compute = self._compute
-        self._begun = synchronized_time()
-        with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
-            loss = staged.run(lambda: staged.task.loss(staged.model, batch), 0, num, None)
-        self.forward_s[-1] = synchronized_time() - self._begun
-        self.output.append([loss])
-        grads = [torch.ones_like(loss)]
+        self._forward(batch, count)
+        grads = [torch.ones_like(loss) for loss in self.output[-1]]
         self._later: list[tuple[int, Callable[[], None]]] = []
         for k in reversed(range(num)):
             waiting, self._later = self._later, []
@@ -221,7 +135,6 @@ class TimedPass:
             self._catch_up(waiting)
         self._catch_up(self._later)
         self._later.clear()
-        self.output_bytes = [sum(t.numel() * t.element_size() for t in output) for output in self.output[:-1]] + [0]
         self.output.clear()
         self.inputs.clear()
 
@@ -236,25 +149,26 @@ class TimedPass:
             self._try(k, later)
             self.weight_gradient_s[k] = synchronized_time() - begin
 
-    def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        output = forward(*args, **kwargs)
-        self.forward_s[k] = synchronized_time() - self._begun
-        inputs = as_received(output)
-        self.output.append(tensors_of(output))
-        self.inputs.append([t for t in tensors_of(inputs) if t.requires_grad])
-        self._begun = synchronized_time()
-        return inputs
-
-    def _save(self, tensor: Tensor) -> Tensor:
-        mine = local_tensor(tensor)
-        if mine.layout == torch.strided and (key := mine.untyped_storage().data_ptr()) not in self._seen:
-            self._seen.add(key)
-            self.saved[self.staged.reached] += mine.untyped_storage().nbytes()
-        return tensor
+    def _forward(self, batch: Any, count: bool) -> None:
+        staged = self.staged
+        begun: dict[int, float] = {}
+        staged.on_item = lambda item: begun.update({item: synchronized_time()})
+        saved = SavedBytes(staged.model)
+        received = None
+        for k in range(staged.num_items):
+            with saved if count else nullcontext():
+                result = staged.run(lambda: staged.task.loss(staged.model, batch), range(k, k + 1), received)
+            self.forward_s[k] = synchronized_time() - begun[k]
+            self.saved[k] = saved.total - sum(self.saved)
+            self.inputs.append(needing_gradients(received))
+            self.output.append(needing_gradients(result))
+            if isinstance(result, Boundary):
+                self.output_bytes[k] = sum(t.nbytes for t in result.tensors.values())
+                received = Boundary.from_message(result.to_message(), staged.device)
 
     def _backward(self, k: int, grads: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> list[Tensor]:
-        inputs, floats = self.inputs[k], [t for t in self.output[k] if t.is_floating_point()]
-        output, grads = differentiable(zip(floats, grads, strict=True))
+        inputs = self.inputs[k]
+        output = self.output[k]
         begin = synchronized_time()
         if not output or not self.split:
             back = full_backward(output, grads, inputs)

@@ -21,8 +21,9 @@ from torch.utils._pytree import tree_map_only
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
-from weft.patterns.model_parallel.pipeline.backward import differentiable, full_backward, take_grad
+from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.training.precision import full_precision
 from weft.task import Task
@@ -66,6 +67,7 @@ class Wave:
         ] = []  # (tensor computed before the first chunk, the leaves that replace it)
         self.ends: list[Tensor] = []  # the output of the last recurrent block, by chunk
         self.chunk = 0
+        self.prefix: Boundary | None = None  # the tape up to the first recurrent block, which later chunks replay
 
     @property
     def receives(self) -> bool:
@@ -77,8 +79,8 @@ class Wave:
         """Whether the stage includes code that follows the recurrent blocks, which runs only at the last time chunk."""
         return self.items.stop > self.inside.stop
 
-    def forward(self, chunk: int, inputs: Any, code: Callable[[], Any]) -> list[Tensor]:
-        """Run the forward pass of one time chunk, and return the stage's floating-point outputs for that chunk, if any.
+    def forward(self, chunk: int, inputs: Any, code: Callable[[], Any]) -> Any:
+        """Run the forward pass of one time chunk, and return the stage's boundary or loss for that chunk, or None.
 
         Args:
             inputs: The input received from the previous stage, or None.
@@ -86,31 +88,32 @@ class Wave:
         """
         self.chunk, first, last = chunk, chunk == 0, chunk == self.chunks - 1
         begin, end, inside = self.items.start, self.items.stop, self.inside
-        self.inputs[chunk] = [t for t in tensors_of(inputs) if t.requires_grad]
+        self.inputs[chunk] = needing_gradients(inputs)
         if end <= inside.start:
             output = self._run(code, begin, end, inputs) if first else None
         elif begin > inside.stop:
             output = self._run(code, begin, end, inputs) if last else None
         elif begin == inside.stop:
-            self.ends.append(inputs[0])
-            output = self._run(code, begin, end, self._joined(inputs[1])) if last else None
+            number = next(iter(inputs.tensors))
+            self.ends.append(inputs.tensors[number])
+            output = None
+            if last:
+                output = self._run(code, begin, end, Boundary(inputs.calls, inputs.tensors | {number: self._joined()}))
         else:
             end = end if last else min(end, inside.stop)
             if begin <= inside.start and not first:  # the preceding code already ran at the first chunk
-                self.staged.on_item(inside.start)
-                inputs = self._compute(inside.start, self.staged.calls[inside.start], (), {})
-                begin = inside.start + 1
-            output = inputs if begin == end else self._run(code, begin, end, inputs)
+                inputs = self.prefix
+                begin = inside.start
+            output = self._run(code, begin, end, inputs)
             if self.finishes and not last:
                 output = None
-        tensors = [t for t in tensors_of(output) if t.is_floating_point()]
-        self.output[chunk] = tensors
-        return tensors
+        self.output[chunk] = needing_gradients(output)
+        return output
 
     def _run(self, code: Callable[[], Any], begin: int, end: int, inputs: Any) -> Any:
         outer, self.staged.compute = self.staged.compute, self._compute
         try:
-            return self.staged.run(code, begin, end, inputs)
+            return self.staged.run(code, range(begin, end), inputs)
         finally:
             self.staged.compute = outer
 
@@ -121,6 +124,8 @@ class Wave:
         if k == self.inside.start:
             if self.chunk == 0:
                 state = self._open(x, state)
+            else:
+                self.staged.on_item(k)
             x = self.parts[self.chunk]
         if self.chunk > 0:
             state = self.states[k]
@@ -130,7 +135,7 @@ class Wave:
         if k == self.inside.stop - 1 and self.finishes:
             self.ends.append(self._seam(y))
             if self.chunk == self.chunks - 1:
-                return self._joined(self._seam(after))
+                return self._joined(), self._seam(after)
         return y, after
 
     def _seam(self, output: Any) -> Any:
@@ -144,15 +149,18 @@ class Wave:
         assert dim is not None
         self.parts = [leaves_of(part) for part in x.split(chunk_lengths(x.shape[dim], self.chunks, self.staged), dim)]
         self.whole.append((x, self.parts))
+        tape = self.staged.tape
+        assert tape is not None
+        self.prefix = Boundary(list(tape.calls), dict(tape.side_tensors))
         first = leaves_of(state)
         self.whole += [(t, [leaf]) for t, leaf in zip(tensors_of(state), tensors_of(first), strict=True)]
         return first
 
-    def _joined(self, state: Any) -> Any:
+    def _joined(self) -> Tensor:
         """Return the output of the last recurrent block for the full sequence."""
         dim = time_dim(self.staged.blocks[self.inside.stop - 1])
         assert dim is not None
-        return torch.cat(self.ends, dim), state
+        return torch.cat(self.ends, dim)
 
     def backward(self, chunk: int, grads: Sequence[Tensor]) -> list[Tensor]:
         """Run the backward pass of one time chunk, and return the gradients of the inputs received for that chunk.
@@ -182,7 +190,8 @@ class Wave:
 
 
 def backpropagate(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-    full_backward(*differentiable(pairs), [])
+    pairs = list(pairs)
+    full_backward([t for t, _ in pairs], [grad for _, grad in pairs], [])
 
 
 def leaves_of(output: Any) -> Any:
@@ -214,7 +223,7 @@ def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks
     If ``chunks`` is greater than 1, a dry run also checks that splitting the sequence into time chunks preserves the
     result, and the chunk lengths are added to the copy.
     """
-    staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
+    staged = StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)
     try:
         found = replace(facts, recurrent=recurrent(staged))
         if chunks == 1:
@@ -222,7 +231,7 @@ def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks
         check(staged, found.recurrent, chunks)
         return replace(found, chunks=dry_run(staged, batch, found.recurrent, chunks))
     finally:
-        staged.undo()
+        staged.close()
 
 
 def check(staged: StagedModel, recurrent_blocks: Sequence[int], chunks: int) -> None:
@@ -232,6 +241,11 @@ def check(staged: StagedModel, recurrent_blocks: Sequence[int], chunks: int) -> 
             f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {REMEDY}, or "
             "have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
             "forward(x, state) -> (y, state)."
+        )
+    if staged.flow.has_side_gradients or any(staged.is_open(staged.names[k]) for k in recurrent_blocks):
+        raise Incompatible(
+            f"chunks={chunks}: {who} passes tensors around its blocks, as a skip connection does, and these cannot be "
+            f"divided into time chunks. {REMEDY}."
         )
     for name, block in zip(staged.names, staged.blocks, strict=True):
         if getattr(block, "bidirectional", False):
@@ -275,15 +289,16 @@ def dry_run(staged: StagedModel, batch: Any, recurrent_blocks: Sequence[int], ch
     try:
         with torch.random.fork_rng(devices=[]):
             staged.compute = note
-            whole = tensors_of(staged.run(code, 0, inside.stop, None))
+            whole = tensors_of(staged.run(code, range(inside.stop)).tensors)
             wave = Wave(staged, range(inside.stop), inside, chunks)
             try:
-                parts = [wave.forward(t, None, code) for t in range(chunks)]
+                parts = [tensors_of(wave.forward(t, None, code).tensors) for t in range(chunks)]
                 dim = time_dim(staged.blocks[inside.stop - 1])
                 joined = [torch.cat([part[0] for part in parts], dim or 0), *parts[-1][1:]]
                 off = max(
                     float((a - b).abs().max() / b.abs().max().clamp(min=1e-30))
                     for a, b in zip(joined, whole, strict=True)
+                    if a.is_floating_point()
                 )
             except (RuntimeError, ValueError, TypeError, IndexError) as error:
                 raise TaskError(

@@ -21,6 +21,7 @@ from weft.machine.resource_usage import release_large_blocks, retain_freed_memor
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
@@ -371,6 +372,9 @@ class SplitReplica(Replica):
         model = self.model
         facts = self.ctx.facts.pipeline
         assert facts is not None
+        if facts.why_not_staged:
+            with BorrowedParameters(model, self.mesh_position):
+                return super()._evaluate(batch)
         seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages
         parts = pipeline.evaluate(lambda: task.evaluate(model, batch), seed)
         loss = None

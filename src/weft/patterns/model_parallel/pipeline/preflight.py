@@ -1,0 +1,119 @@
+"""Finds where a model can be split into pipeline stages, and how it can be evaluated."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from contextlib import ExitStack, closing
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.errors import Incompatible
+from weft.patterns.facts import PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.blocks import find_blocks
+from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
+from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun
+from weft.patterns.model_parallel.pipeline.stage_profiler import profile
+from weft.patterns.model_parallel.pipeline.stage_runner import OutOfOrder, StagedModel
+from weft.patterns.preflight.abridgement import Abridgement
+from weft.task import Task
+
+
+def learn(
+    task: Task,
+    model: nn.Module,
+    batch: Any,
+    held_out: Any,
+    *,
+    workers: int = 2,
+    written: Collection[str] = (),
+    tensor: TensorFacts | None = None,
+    split: bool = True,
+    beside: int = 0,
+) -> PipelineFacts:
+    """Find the blocks after which a stage can end, and profile the items between them on the micro-batch ``batch``.
+
+    Args:
+        held_out: A validation batch.
+        written: The names of the buffers that a training step writes to.
+        split: Whether to also time the input and weight gradients separately.
+        beside: The number of other workers that compute on this host at the same time.
+    """
+    training = TaskCall(task.loss, batch, is_training=True)
+    evaluations = [TaskCall(task.evaluate, held_out)]
+    with evaluations[0].on(model) as evaluate:
+        loss_aside = "loss" not in evaluate()
+    if loss_aside:
+        evaluations.append(TaskCall(task.loss, held_out))
+
+    runs = count_runs(task, model, training)
+    invalid = {name: f"the block runs {count} times in one call of loss" for name, count in runs.items() if count != 1}
+    invalid |= dict.fromkeys(tensor.parted if tensor else (), "tensor parallelism splits its output")
+    while True:
+        names = [name for name in runs if name not in invalid]
+        check_enough(task, len(names) + 1, workers, invalid)
+        why_not_staged = ""
+        try:
+            flow, uses = trace_data_flow(task, model, names, [training, *evaluations], written)
+        except OutOfOrder:
+            why_not_staged = "it does not run each block once"
+            flow, uses = trace_data_flow(task, model, names, [training], written)
+
+        with closing(StagedModel(task, model, names, flow)) as staged:
+            staged.track_buffers(written, uses)
+            found = {
+                name: f"buffer {buffer!r} changes in training and is used on both sides"
+                for buffer in written
+                for name in names[uses[buffer][0] : uses[buffer][-1]]
+            }
+            found = found or DryRun(staged, uses, training).invalid_boundaries()
+            if found:
+                source = Abridgement.of(model).source
+                invalid |= {name: found[source(name)] for name in names if source(name) in found} | found
+                continue
+            for call in evaluations:
+                why_not_staged = why_not_staged or DryRun(staged, uses, call).why_not()
+            for name in filter(staged.is_open, [*tensor.styles, *tensor.entered] if tensor else ()):
+                raise Incompatible(
+                    f"Module {name!r} passes on more than its result, for example through a hook, so it cannot be "
+                    "both tensor-parallel and in a pipeline. Use only one of the two."
+                )
+            items, unsplit = profile(staged, batch, uses, split, beside)
+            extend_to_skipped_blocks(staged, uses)
+        return PipelineFacts(
+            items=items,
+            uses=uses,
+            flow=flow,
+            invalid=invalid,
+            why_not_staged=why_not_staged,
+            loss_aside=loss_aside,
+            unsplit=unsplit,
+        )
+
+
+def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
+    """Return how often ``call`` runs each block, in execution order."""
+    blocks = find_blocks(task, model)
+    runs = Counter[str]()
+    with call.on(model) as code, torch.no_grad(), ExitStack() as hooks:
+        for name, block in blocks.items():
+            hooks.enter_context(block.register_forward_hook(lambda *_, name=name: runs.update([name])))
+        code()
+    return {name: runs[name] for name in (*runs, *blocks)}
+
+
+def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str]) -> None:
+    who = f"{type(task).__name__}'s model"
+    if invalid and num_items < workers:
+        name = next(reversed(invalid))
+        raise Incompatible(
+            f"{who} cannot be split into {workers} stages. No stage can end after block {name!r}, because "
+            f"{invalid[name]}. Return other modules from the task's blocks(model), or use --pattern sharded."
+        )
+    if num_items == 1:
+        raise Incompatible(
+            f"{who} has no blocks that run in sequence, so it cannot be split into stages. Define blocks(model) on "
+            "the task, or use --pattern sharded."
+        )

@@ -1,0 +1,222 @@
+"""The tape, which lets a pipeline stage pass through the code of earlier stages without their parameters.
+
+A tensor is *learned* if it depends on a parameter. A stage records each call that involves learned tensors, with the
+shapes and the Python values that it returned. Later stages replay those calls. Each returns a received tensor if it is
+still needed (*live*), and a meta tensor otherwise. Other operations, as for masks, run in every stage.
+
+A module is one call on the tape, unless it is *open*: other code sees more of its work than its result.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch._C import DisableTorchFunction
+from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+
+from weft.errors import TaskError
+from weft.patterns.model_parallel.replica.dtensors import full_tensor
+from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs, with_stand_in
+from weft.patterns.training.activation_memory import local_tensor
+from weft.patterns.training.attributes.attribute_state import PLAIN
+
+LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
+STATE = (-1, -1)  # its value for parameters and running buffers
+BLOCK_OUTPUT = "block output"
+RANDOM = re.compile(
+    r"rand|dropout|bernoulli|multinomial|poisson|gumbel|(normal|uniform|exponential)_?$|^_sample|_gamma"
+)
+IN_PLACE = re.compile(r"[^_]_$|__setitem__|__i(and|or)__")
+CONTAINERS = {kind.__name__: kind for kind in (tuple, list, dict, torch.Size, *torch.return_types.all_return_types)}
+
+
+class Boundary(NamedTuple):
+    """What a stage hands on: the calls so far, and the live tensors by number, its block's output first."""
+
+    calls: list[Any]
+    tensors: dict[int, Tensor]
+
+    def to_message(self) -> list[Tensor]:
+        flags = [(number, t.requires_grad, t.is_cpu) for number, t in self.tensors.items()]
+        header = torch.frombuffer(bytearray(msgspec.msgpack.encode([self.calls, flags])), dtype=torch.uint8)
+        return [header, *(local_tensor(t).detach() for t in self.tensors.values())]
+
+    @classmethod
+    def from_message(cls, message: Sequence[Tensor], device: torch.device) -> Boundary:
+        calls, flags = msgspec.msgpack.decode(message[0].numpy().tobytes())
+        tensors = {
+            number: tensor.to("cpu" if is_cpu else device).detach().requires_grad_(requires_grad)
+            for (number, requires_grad, is_cpu), tensor in zip(flags, message[1:], strict=True)
+        }
+        return cls(calls, tensors)
+
+
+class Tape(TorchFunctionMode):
+    """A torch function mode that replays the calls in ``received``, and records those that follow.
+
+    Args:
+        live: The last item that needs each tensor, by the tensor's key (see ``DataFlow``).
+        items: The items of this stage.
+    """
+
+    _numbers = itertools.count()
+
+    def __init__(self, live: Mapping[str, int], items: range, device: torch.device, received: Boundary) -> None:
+        super().__init__()
+        self.live = live
+        self.items = items
+        self.device = device
+        self.received = received
+        self.calls: list[Any] = []
+        self.kept: dict[int, Tensor] = {}  # for the next stage
+        self.side_tensors: dict[int, Tensor] = {}  # those that bypass a block
+        self.item = 0
+        self.in_module = False
+        self.is_complete = True  # whether the tape describes all of the latest result
+        self._number = next(self._numbers)
+        self._tensor_numbers = itertools.count()
+        self._counts = Counter[str]()  # the calls of this item, by name
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        inputs = value_inputs(func, args, kwargs)
+        run = partial(func, *with_stand_in(func, args, self.device), **(kwargs or {}))
+        name = getattr(func, "__name__", "")
+        if self.item in self.items and not self.is_replaying and any(t.is_meta for t in inputs):
+            raise self._diverged(f"{name} needs a tensor that this stage does not have")
+        if self.in_module:
+            return run()
+        # A replayed call draws no random numbers, so the generator is out of step until the next item.
+        if not (any(hasattr(t, LEARNED) for t in inputs) or (self._counts and RANDOM.search(name))):
+            return run()
+        result = self._call(name, run, inputs)
+        if inputs and IN_PLACE.search(name):
+            self._note_write(name, inputs[0])
+        return result
+
+    @property
+    def is_replaying(self) -> bool:
+        return len(self.calls) < len(self.received.calls)
+
+    def call_module(self, name: str, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Record or replay the call of a module that is not open."""
+        inputs = tensors_of((args, kwargs))
+
+        def run() -> Any:
+            is_free = _get_current_function_mode() is self and not self._watches(module, inputs)
+            self.in_module = True
+            try:
+                with _pop_mode_temporarily() if is_free else nullcontext():
+                    return call(*args, **kwargs)
+            finally:
+                self.in_module = False
+
+        return self._call(name.rpartition(".")[2], run, inputs)
+
+    def end_item(self, output: Any) -> None:
+        """Continue with the next item, which always receives the ``output`` of this item's block."""
+        earlier = self.kept
+        self.kept = {}
+        self._offer(BLOCK_OUTPUT, tensors_of(output), self.item + 1)
+        self.kept |= earlier
+        self.item += 1
+        self._counts.clear()
+
+    def boundary(self) -> Boundary:
+        return Boundary(self.calls, {number: full_tensor(t) for number, t in self.kept.items()})
+
+    def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
+        """Return whether to intercept the module's operations. Some kernels silently accept meta tensors."""
+        with DisableTorchFunction():
+            return any(t.is_meta for t in (*inputs, *module.parameters()))
+
+    def _call(self, name: str, run: Callable[[], Any], inputs: list[Tensor]) -> Any:
+        if self.is_replaying or self.item < self.items.start:
+            call = self.received.calls[len(self.calls)] if self.is_replaying else []
+            if call[:2] != [self.item, name]:
+                raise self._diverged(f"an earlier stage did not call {name} at this point")
+            with DisableTorchFunction():
+                result = self._decode(call[2], list(inputs))
+        else:
+            result = run()
+            self.is_complete = True
+            with DisableTorchFunction():
+                call = [self.item, name, self._encode(result, list(inputs))]
+        self.calls.append(call)
+        self._offer(name, tensors_of(result))
+        return result
+
+    def _note_write(self, name: str, target: Tensor) -> None:
+        """Make a tensor learned once learned values are written to it, as in ``total += loss``."""
+        for tensor in tensors_of([target._base, target]) if not self._owns(target) else ():
+            if not self._owns(tensor) and getattr(tensor, LEARNED, None) != STATE:
+                number = next(self._tensor_numbers)
+                if number in self.received.tensors:
+                    tensor.copy_(self.received.tensors[number])
+                self._offer(name, [self._adopt(tensor, number)])
+
+    def _offer(self, name: str, tensors: list[Tensor], last_item: int = 0) -> None:
+        """Give the results of a call their keys, and keep those that a later stage needs."""
+        for index, tensor in enumerate(tensors):
+            if self._owns(tensor):
+                self._keep(f"{self.item}/{name}/{self._counts[name]}/{index}", tensor, last_item)
+        self._counts[name] += 1
+
+    def _keep(self, key: str, tensor: Tensor, last_item: int) -> None:
+        _, number = getattr(tensor, LEARNED)
+        if key in self.live:
+            self.side_tensors[number] = tensor
+        if self.live.get(key, last_item) >= self.items.stop:
+            self.kept[number] = tensor
+
+    def _owns(self, tensor: Tensor) -> bool:
+        return getattr(tensor, LEARNED, STATE)[0] == self._number
+
+    def _adopt(self, tensor: Tensor, number: int) -> Tensor:
+        setattr(tensor, LEARNED, (self._number, number))
+        return tensor
+
+    def _encode(self, value: Any, known: list[Tensor]) -> Any:
+        """Describe a result. ``known`` holds the call's inputs, and collects its new tensors."""
+        if isinstance(value, Tensor) and not value.is_nested:
+            for index, each in enumerate(known):
+                if each is value:
+                    return ["same", index]
+            known.append(self._adopt(value, next(self._tensor_numbers)))
+            return [str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
+        kind = type(value)
+        if CONTAINERS.get(kind.__name__) is kind:
+            return [kind.__name__, *(self._encode(each, known) for each in (value.items() if kind is dict else value))]
+        if kind in PLAIN:
+            return value
+        self.is_complete = False
+        return None
+
+    def _decode(self, description: Any, known: list[Tensor]) -> Any:
+        if not isinstance(description, list):
+            return description
+        kind, *rest = description
+        if kind == "same":
+            return known[rest[0]]
+        if kind in CONTAINERS:
+            return CONTAINERS[kind]([self._decode(each, known) for each in rest])
+        number = next(self._tensor_numbers)
+        tensor = self.received.tensors.get(number)
+        if tensor is None:
+            tensor = torch.empty(rest[1:], dtype=getattr(torch, kind), device="meta", requires_grad=rest[0])
+        known.append(self._adopt(tensor, number))
+        return tensor
+
+    def _diverged(self, what: str) -> TaskError:
+        return TaskError(
+            f"The task's code took an unexpected path, where {what}. A pipeline needs the same data flow between the "
+            "blocks in every call. Make it independent of the batch and of earlier calls, or use --pattern sharded."
+        )

@@ -1,0 +1,277 @@
+"""Whatever a model passes around its blocks, its stages compute the loss and the gradients of plain PyTorch."""
+
+import copy
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import pytest
+import torch
+from tests.support.pipeline import STEPS, train
+from tests.support.reference import Regression, distance, train_reference
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import weft
+from weft.data.seeding import key_int
+from weft.errors import TaskError
+from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients
+from weft.patterns.model_parallel.pipeline.preflight import learn
+from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.training.parameter_replacement import replace_parameters
+
+
+class Pair(NamedTuple):
+    first: torch.Tensor
+    second: torch.Tensor
+
+
+class ReverseGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return -grad
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear = nn.Linear(6, 6)
+
+    def forward(self, x, *others, body=None):
+        return body(self, x, *others) if body else self.linear(x).sin()
+
+
+def skips(net, x):
+    a, b, c = net.blocks
+    first = a(x)
+    return c(b(first) + first) * x
+
+
+def side_input(net, x):
+    a, b, c = net.blocks
+    return b(a(x)) + c(net.side.weight).mean(0)
+
+
+def attributes(net, x):
+    def body(block, x):
+        block.penalty = block.linear(x).square()
+        block.rows = len(x)
+        return x.cos()
+
+    for block in net.blocks:
+        x = block(x, body=body)
+    return x + sum(block.penalty * block.rows / len(x) for block in net.blocks)
+
+
+def hooks(net, x):
+    seen = []
+    handles = [block.register_forward_hook(lambda _, args, out: seen.extend([*args, out])) for block in net.blocks]
+    try:
+        return net.blocks(x) + seen[0] + seen[3]
+    finally:
+        for handle in handles:
+            handle.remove()
+
+
+def stack(net, x):
+    left = [x, x.cos(), x.sin()]
+    for block in net.blocks:
+        x = block(x, left, body=lambda block, x, left: block.linear(x) * left.pop())
+    return x
+
+
+def structures(net, x):
+    a, b, c = net.blocks
+    one = a(x, body=lambda block, x: {"x": [block.linear(x), None], "same": x, "scale": 0.5})
+    two = b(one["x"][0], body=lambda block, x: Pair(block.linear(x), x.cos()))
+    three = c(two.first, body=lambda block, x: SimpleNamespace(x=block.linear(x)))
+    return three.x + one["scale"] * one["same"] * two.second
+
+
+def in_place(net, x):
+    total = torch.zeros_like(x)
+    columns = torch.zeros_like(x)
+    for k, block in enumerate(net.blocks):
+        x = block(x, body=lambda block, x: block.linear(x.relu_()))
+        x += 0.5
+        total += x
+        columns[:, k].copy_(x[:, 0])
+    return total + columns
+
+
+def values(net, x):
+    for block in net.blocks:
+        assert x.isfinite().all()
+        rows = (x[:, 0] > 0).nonzero()[:, 0]
+        x = x.index_add(0, rows, block(x[rows])) * x.topk(1).values
+    return x
+
+
+def detached(net, x):
+    unused = net.side(x)
+    return net.blocks(x) + unused.detach()
+
+
+def checkpoints(net, x):
+    for block in net.blocks:
+        x = checkpoint(block, x, use_reentrant=False)
+    return x
+
+
+def segment(net, x):
+    return net.blocks[2](checkpoint(net.blocks[:2], x, use_reentrant=False))
+
+
+def repeated(net, x):
+    return net.blocks[0](net.blocks(x))
+
+
+def custom_function(net, x):
+    a, b, c = net.blocks
+    return c(b(a(x)) + ReverseGradient.apply(x))
+
+
+def spanning_function(net, x):
+    a, b, c = net.blocks
+    return c(b(ReverseGradient.apply(net.side(x)) + a(x)))
+
+
+def through_numpy(net, x):
+    a, b, c = net.blocks
+    x = b(a(x))
+    return c(x + torch.from_numpy(x.detach().numpy()))
+
+
+def by_size(net, x):
+    early = net.side(x)
+    x = net.blocks(x)
+    return x + early if len(x) == 7 else x
+
+
+#: Each forward pass, with the blocks after which no stage can end.
+INVALID = {
+    **dict.fromkeys([skips, side_input, attributes, hooks, stack, structures, in_place, values, detached], ()),
+    checkpoints: (),
+    custom_function: (),
+    segment: ("blocks.0",),
+    repeated: ("blocks.0",),
+    spanning_function: ("blocks.0",),
+    through_numpy: ("blocks.2",),
+}
+
+
+class Net(nn.Module):
+    def __init__(self, middle):
+        super().__init__()
+        self.middle = middle
+        self.first = nn.Linear(6, 6)
+        self.side = nn.Linear(6, 6)
+        self.blocks = nn.Sequential(Block(), Block(), Block())
+        self.end = nn.Linear(6, 1)
+
+    def forward(self, x):
+        return self.end(self.middle(self, self.first(x)))
+
+
+class Wired(Regression):
+    def __init__(self, middle):
+        super().__init__()
+        self.middle = middle
+
+    def model(self):
+        return Net(self.middle)
+
+
+@pytest.fixture(autouse=True)
+def few_passes(monkeypatch):
+    monkeypatch.setattr(stage_profiler, "MAX_PASSES", 2)
+    torch.manual_seed(0)
+
+
+def run_apart(task, model, facts, stages, batch):
+    """Run each stage on a model of its own, as workers do. Return the loss and the summed gradients."""
+    passes = []
+    received = None
+    for items in stages:
+        part = copy.deepcopy(model)
+        replace_parameters(part, meta_parameters(part, [n for n, at in facts.uses.items() if not {*at} & {*items}]))
+        staged = StagedModel(task, part, [item.name for item in facts.items[:-1]], facts.flow)
+        result = staged.run(lambda part=part: task.loss(part, batch), items, received)
+        passes.append((part, needing_gradients(received), needing_gradients(result)))
+        if isinstance(result, Boundary):
+            received = Boundary.from_message([t.clone() for t in result.to_message()], staged.device)
+    grads = [torch.ones(())]
+    gradients = {}
+    for part, inputs, outputs in reversed(passes):
+        grads = full_backward(outputs, grads, inputs)
+        gradients |= {n: gradients.get(n, 0) + p.grad for n, p in part.named_parameters() if p.grad is not None}
+    return result, gradients
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("middle", INVALID)
+def test_every_valid_split_equals_plain_pytorch(middle):
+    task = Wired(middle)
+    data = task.data()[0]
+    facts = learn(task, task.model(), data[:12], data[:2])
+    assert tuple(facts.invalid) == INVALID[middle]
+    assert not facts.why_not_staged
+
+    model = task.model()
+    plain = copy.deepcopy(model)
+    loss = task.loss(plain, data[20:27])
+    loss.backward()
+    expected = (loss, {name: p.grad for name, p in plain.named_parameters() if p.grad is not None})
+    end = len(facts.items)
+    for stages in [[range(k, k + 1) for k in range(end)], *([range(k), range(k, end)] for k in range(1, end))]:
+        torch.testing.assert_close(run_apart(task, model, facts, stages, data[20:27]), expected)
+
+
+def test_only_live_tensors_are_sent():
+    task = Wired(skips)
+    batch = task.data()[0][:5]
+    facts = learn(task, task.model(), batch, batch)
+    assert [item.output_bytes / batch[0].nbytes for item in facts.items] == [2, 3, 2, 0]
+
+
+def test_a_path_that_the_trace_missed_is_an_error():
+    task = Wired(by_size)
+    data = task.data()[0]
+    facts = learn(task, task.model(), data[:5], data[:2])
+    with pytest.raises(TaskError, match="add needs a tensor that this stage does not have"):
+        run_apart(task, task.model(), facts, [range(2), range(2, 4)], data[:7])
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("middle", "schedule", "workers"),
+    [(skips, "1f1b", 4), (side_input, "zbv", 2), (attributes, "interleaved-1f1b", 2), (in_place, "zbv", 2)],
+)
+def test_training_equals_one_process(tmp_path, middle, schedule, workers):
+    found = train(tmp_path, Wired(middle), weft.Pipeline(schedule=schedule, microbatches=4), workers)
+    assert distance(found, train_reference(Wired(middle), steps=STEPS, batch=24, run_seed=3)) < 1e-9
+
+
+class Rollout(Wired):
+    def evaluate(self, model, batch):
+        x, _ = batch
+        for _ in range(3):
+            x = torch.cat([x[:, 1:], model(x)], 1)
+        return {"size": (x.abs().sum(), len(x))}
+
+
+@pytest.mark.multiprocess
+def test_evaluation_may_call_the_model_repeatedly(tmp_path):
+    task = Rollout(skips)
+    result = weft.run(task, "pipeline", "local", workers=2, steps=2, batch=24, run_dir=tmp_path)
+    model = task.model()
+    model.load_state_dict(torch.load(weft.export(tmp_path, to="torch").path))
+    torch.manual_seed(key_int(0, "data"))
+    total, count = task.evaluate(model, task.data()[1][:])["size"]
+    assert result.metrics["size"] == pytest.approx(total.item() / count, rel=1e-5)
