@@ -2,48 +2,18 @@
 
     weft run examples/two_optimizers.py --workers 2
 
-A task must return a single optimizer. The wrapper below exposes the parameter groups and state of several optimizers as
-its own, and restores them when a run resumes.
+A task may return several optimizers, each with its own parameters. Weft steps them in order and saves their state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Iterable
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 import weft
-
-
-class Together(torch.optim.Optimizer):
-    """A wrapper that steps several optimizers, each with its own parameters."""
-
-    def __init__(self, *parts: torch.optim.Optimizer) -> None:
-        self.parts = parts
-        super().__init__([group for part in parts for group in part.param_groups], {})
-        self._share()
-
-    def _share(self) -> None:
-        """Share the parameter groups with the wrapped optimizers, so that learning rate changes reach them."""
-        groups = iter(self.param_groups)
-        for part in self.parts:
-            part.param_groups = [next(groups) for _ in part.param_groups]
-
-    def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
-        for part in self.parts:
-            part.step()
-            self.state.update(part.state)
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
-        self._share()
-        for part in self.parts:
-            own = {p for group in part.param_groups for p in group["params"]}
-            part.state.clear()
-            part.state.update({p: state for p, state in self.state.items() if p in own})
 
 
 class Distances(weft.Task):
@@ -63,7 +33,7 @@ class Distances(weft.Task):
         x, y = batch
         return F.mse_loss(model(x), y)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+    def optimizer(self, params: Iterable[nn.Parameter]) -> list[torch.optim.Optimizer]:
         params = list(params)
         matrices, rest = [p for p in params if p.ndim == 2], [p for p in params if p.ndim != 2]
-        return Together(torch.optim.Muon(matrices, lr=0.01), torch.optim.AdamW(rest, lr=1e-2))
+        return [torch.optim.Muon(matrices, lr=0.01), torch.optim.AdamW(rest, lr=1e-2)]

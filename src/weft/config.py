@@ -103,6 +103,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
     grain_bytes: int = 0
+    # Whether sharded parameters are gathered in bfloat16 under autocast. A run that started without it keeps float32.
+    gathers_bf16: bool = False
 
     def without_pickle(self) -> Config:
         """Return a copy without the pickled task.
@@ -127,7 +129,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 SETTING_NAMES = tuple(
     name
     for name in Config.__struct_fields__
-    if name not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured", "grain_bytes")
+    if name
+    not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured", "grain_bytes", "gathers_bf16")
 )
 
 #: The settings that are the same for all runs of a comparison.

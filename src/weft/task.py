@@ -167,7 +167,7 @@ class Task(ABC):
         """
 
     @abstractmethod
-    def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
+    def optimizer(self, params: Parameters) -> torch.optim.Optimizer | Sequence[torch.optim.Optimizer]:
         """Create the optimizer.
 
         Always use ``params``, because patterns that split the model replace the tensors that ``model()`` created. A
@@ -183,7 +183,7 @@ class Task(ABC):
                 them with their names.
 
         Returns:
-            Any torch optimizer over ``params``.
+            Any torch optimizer over ``params``, or a list or tuple of optimizers over different parameters.
 
         Example:
             def optimizer(self, params):
@@ -203,7 +203,8 @@ class Task(ABC):
         (``--eval-every``), with the value of ``schedule_metric``.
 
         Args:
-            optimizer: The task's optimizer.
+            optimizer: The task's optimizer. Several are combined into one that has all their parameter groups, in
+                order.
             total_steps: The number of updates in the run.
 
         Returns:

@@ -51,7 +51,7 @@ BASE_OPTIONS = {
 }
 PROCESSES: dict[str, Any] = {"cluster": "local"}
 #: Fields of ``Config`` that users do not set, or that have their own table.
-NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "grain_bytes"}
+NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "grain_bytes", "gathers_bf16"}
 
 # -- effects
 

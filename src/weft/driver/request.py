@@ -63,6 +63,7 @@ def make_config(
         pattern_options=options,
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
+        gathers_bf16=True,
         **settings,
     )
 

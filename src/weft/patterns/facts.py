@@ -203,6 +203,7 @@ class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
 class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     block_bytes: dict[str, int] = {}  # parameter bytes, by block
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
+    evaluates_outside_blocks: bool = False  # the evaluation uses a block's parameters without calling the block
     why_not_deferred: str = ""  # why a worker must build the full model before it keeps its shard, if it must
     skipped_blocks: int = 0  # repeated blocks that the preflight did not build (see preflight/abridgement.py)
     why_not_abridged: str = ""  # the error that made the preflight build them after all
@@ -219,6 +220,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: int
     sums: dict[str, tuple[int, ...]]  # the shapes of the sums that Task.evaluate returns, by name
     metric_goals: dict[str, str] = {}  # "min", "max" or "" (unknown) for each metric
+    gathered_in_bf16: list[str] = []  # the float32 parameters that FSDP gathers in bfloat16
     schedule_metric: str = ""  # the validation metric that the task's scheduler monitors, if any
     notes: dict[str, float]
     device: str
@@ -263,6 +265,15 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def param_bytes(self) -> int:
         return sum(param.nbytes for param in self.params)
+
+    @property
+    def gathered_params(self) -> list[ParamFact]:
+        """The parameters with the dtypes and sizes in which FSDP gathers them."""
+        names = set(self.gathered_in_bf16)
+        return [
+            msgspec.structs.replace(p, dtype="bfloat16", nbytes=p.nbytes // 2) if p.name in names else p
+            for p in self.params
+        ]
 
     @property
     def trainable_bytes(self) -> int:

@@ -24,6 +24,7 @@ from weft.patterns.federated.rounds import draw_clients
 from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
 from weft.patterns.training.exchange import trainable
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
@@ -79,7 +80,9 @@ class Federation:
         self.quorum = quorum_of(pattern, len(names), quorum)
         self.model = make_model(task, seed, dtype)
         self.params = trainable(self.model)
-        self.optimizer = task.optimizer(Parameters(self.params))  # never steps, but holds the sites' hyperparameters
+        self.optimizer = build_optimizer(
+            task, Parameters(self.params)
+        )  # never steps, but holds the sites' hyperparameters
         self.optimizer._opt_called = True  # type: ignore[attr-defined]  # or the scheduler would warn about that
         self.schedule = make_schedule(task, self.optimizer, pattern.rounds, schedule_metric)
         options = {name: value for name, value in registry.options_of(pattern).items() if name != "sites"}

@@ -22,6 +22,7 @@ from weft.patterns.preflight.model import check_complex, check_lazy, trainable
 from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
 from weft.patterns.training.attributes.attribute_state import sampled
 from weft.patterns.training.batch_placement import enter_training, place_model
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
@@ -83,7 +84,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     quorum_of(pattern, len(sites), pattern.sites.quorum)
     name, model = type(task).__name__, make_model(task, config.seed, config.dtype)
     params = trainable(model, name)
-    optimizer = task.optimizer(Parameters(params))
+    optimizer = build_optimizer(task, Parameters(params))
     check_optimizer(optimizer, params, name)
     check_schedule(schedule := task.schedule(optimizer, pattern.rounds), name)
     goals = goals_of(task, [*task.metric_goals, *KNOWN_GOALS])

@@ -31,6 +31,7 @@ from weft.patterns.training.batches import BatchLoader, check_map_style
 from weft.patterns.training.data_feed import as_indexable
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.exchange import trainable
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.parameters import ParameterWatcher
 from weft.patterns.training.replica import first_names, late_buffer_error
@@ -93,7 +94,7 @@ class SiteTrainer:
         )
         self.buffers.begin()
 
-        optimizer = task.optimizer(Parameters(self.params))
+        optimizer = build_optimizer(task, Parameters(self.params))
         if offer.layers not in ("", describe_layers(self.model, optimizer)):
             raise Refused(
                 "The site's layers or optimizer differ from the server's, for example in a dropout rate or the "

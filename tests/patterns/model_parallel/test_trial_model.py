@@ -294,12 +294,13 @@ def test_a_large_model_is_deferred_only_if_it_gets_the_same_values(facts_of, mon
         torch.testing.assert_close(model.state_dict(), make().state_dict(), rtol=0, atol=0)
 
 
-class CallsABlock(Deep):
+class NeedsPlainParameters(Deep):
     def blocks(self, model):
         return list(model)
 
     def evaluate(self, model, batch):
-        return {"size": (model[0].mlp(batch).sum(), len(batch))}
+        assert type(next(model[0].parameters())) is nn.Parameter
+        return {}
 
 
 class CountsExamples(Deep):
@@ -313,7 +314,7 @@ class CountsExamples(Deep):
 @pytest.mark.multiprocess
 def test_an_evaluation_that_fails_on_the_split_model_ends_the_run_at_once(tmp_path):
     with pytest.raises(MemberFailed, match="evaluate works on the full model"):
-        weft.run(CallsABlock(), "sharded", workers=2, batch=4, steps=3, save_every=1, run_dir=tmp_path / "run")
+        weft.run(NeedsPlainParameters(), "sharded", workers=2, batch=4, steps=3, save_every=1, run_dir=tmp_path / "run")
     assert not list(tmp_path.rglob("*.safetensors"))
 
 

@@ -77,6 +77,7 @@ def test_a_healthy_machine_passes_and_keeps_no_files(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     found, shown = doctor(status=0, cwd=tmp_path)
     assert [(found[name]["status"], found[name]["device"]) for name in PATTERNS] == [("ok", "cpu")] * 9
+    assert found["masked attention"]["status"] == found["channels_last"]["status"] == "ok"
     assert found["NCCL"]["status"] == "skipped"
     assert "Checking gossip" in shown
     assert not list(tmp_path.iterdir())

@@ -14,6 +14,7 @@ from weft.patterns.federated.privacy_plan import plan_noise
 from weft.patterns.preflight.private_data import mixes_examples
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.attributes.attribute_state import AttributeState
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.parameter_replacement import optimizer_parameters
 from weft.task import Task, count_examples
 
@@ -30,7 +31,7 @@ IGNORED_WEIGHTS = (
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     task, model = tried.task, tried.model
     if pattern.normalise:
-        groups = task.optimizer(optimizer_parameters(model)).param_groups
+        groups = build_optimizer(task, optimizer_parameters(model)).param_groups
         if any(
             group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
         ):

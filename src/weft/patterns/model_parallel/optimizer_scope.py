@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from weft.errors import Incompatible
 from weft.patterns.preflight.gradient_averaging import sketch
 from weft.patterns.training.divergence_check import numeric_options
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
@@ -29,7 +30,7 @@ def check_independent_updates(task: Task, model: nn.Module) -> None:
     An optimizer that clips by the global gradient norm is one example. It would give wrong results in a pipeline, where
     each worker has only the gradients of its own stages.
     """
-    optimizer = task.optimizer(optimizer_parameters(model))
+    optimizer = build_optimizer(task, optimizer_parameters(model))
     if type(optimizer) in ELEMENTWISE and "step" not in vars(optimizer):
         return
     names = [name for name, p in model.named_parameters() if p.requires_grad and p.numel()]
@@ -68,7 +69,7 @@ def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[s
     own = dict(model.named_parameters())
     copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}
     with replaced_parameters(model, {id(p): copies[name] for name, p in own.items()}):
-        optimizer = task.optimizer(optimizer_parameters(model))
+        optimizer = build_optimizer(task, optimizer_parameters(model))
     own_ids = {id(copies[name]) for name in names}
     for group in optimizer.param_groups:
         group["params"] = [p for p in group["params"] if id(p) in own_ids]

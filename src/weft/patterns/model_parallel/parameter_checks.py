@@ -22,6 +22,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
 from weft.patterns.model_parallel.replica.dtensors import local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.evaluation import evaluating
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.training.parameters import hooked_parameter
@@ -32,7 +33,7 @@ STEPS = 2  # some optimizers create their state in the first step and use it in 
 
 def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
     """Raise Incompatible if the optimizer fails on parameters that are DTensors with ``degree`` shards."""
-    if type(task.optimizer(optimizer_parameters(model))) in ELEMENTWISE:
+    if type(build_optimizer(task, optimizer_parameters(model))) in ELEMENTWISE:
         return
     name = ""
     with process_groups(SimulatedPeers(degree)):
@@ -41,7 +42,7 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
         try:
             with replaced_parameters(model, cut):
                 parts = optimizer_parameters(model)
-                optimizer = task.optimizer(parts)
+                optimizer = build_optimizer(task, parts)
             name = type(optimizer).__name__
             for _ in range(STEPS):
                 for part in parts:
@@ -83,7 +84,7 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
             "with -o clip_norm=VALUE, scale updates with a parameter group that has its own learning rate, or use "
             "--pattern allreduce."
         )
-    optimizer = task.optimizer(optimizer_parameters(model))
+    optimizer = build_optimizer(task, optimizer_parameters(model))
     if has_hooks(optimizer):
         raise Incompatible(
             f"{who}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one worker "
@@ -103,7 +104,7 @@ def check_frozen(task: Task, model: nn.Module) -> None:
     others = {id(p): nn.Parameter(p.detach()) for p in model.parameters() if p.is_floating_point()}
     with replaced_parameters(model, others):
         try:
-            task.optimizer(optimizer_parameters(model))
+            build_optimizer(task, optimizer_parameters(model))
         except Exception:  # the task may accept only the parameters that model() left trainable
             return
         name = next((n for n, p in model.named_parameters() if not p.requires_grad and p.is_floating_point()), "")
@@ -138,7 +139,7 @@ def check_modes(task: Task, model: nn.Module) -> None:
         )
 
 
-def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> Tensor:
+def check_uses(task: Task, model: nn.Module, loss: Callable[[], Any], stays: bool, has_root: bool = False) -> Any:
     """Check that ``loss`` uses each parameter only while FSDP would have it gathered, and return its result.
 
     A parameter is gathered during the forward pass of its block. Parameters outside any block are gathered when the
@@ -146,6 +147,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
     Args:
         stays: Whether blocks stay gathered after their forward pass (``reshard=false``).
+        has_root: Whether the parameters outside any block are gathered from the start.
 
     Raises:
         TaskError: If a parameter is used while it would be sharded, or is shared across a block boundary.
@@ -172,7 +174,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
                     f"{name!r} and {last!r}. Put both modules in the same block in the task's blocks(model), or use "
                     "--pattern allreduce, tensor or pipeline."
                 )
-    inside: set[str] = set()
+    inside = {""} if has_root else set()
     handles = []
     for unit, module in {**blocks, "": model}.items():
         handles.append(module.register_forward_pre_hook(lambda *_, unit=unit: inside.add(unit), prepend=True))

@@ -7,10 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from weft.errors import Incompatible
+from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import Facts, TensorFacts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
+from weft.patterns.model_parallel.gather_precision import with_bf16_gathers
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
     check_frozen,
@@ -30,6 +31,7 @@ from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_te
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.evaluation import first_evaluation
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision
 
@@ -61,6 +63,12 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
             check_results(task, model, partial(check_uses, task, model, loss, stays=False))
         else:
             check_uses(task, model, loss, stays=True)
+        try:
+            check_uses(task, model, partial(first_evaluation, task, model, held_out), stays=False, has_root=True)
+        except TaskError:
+            learned["sharding"] = replace(sharding, evaluates_outside_blocks=not is_small)
+        if pattern.workload.uses_autocast and config.gathers_bf16:
+            facts = with_bf16_gathers(tried, facts, loss, share, pattern.reshard_after_forward and not is_small)
     if layout.tensor > 1:
         if pattern.sequence_parallel and not blocks:
             raise Incompatible(

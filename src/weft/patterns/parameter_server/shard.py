@@ -25,6 +25,7 @@ from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.exchange import trainable
 from weft.patterns.training.flat_buffers import all_finite
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
@@ -95,7 +96,7 @@ class FullModel:
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
-        optimizer = self.task.optimizer(Parameters(params))
+        optimizer = build_optimizer(self.task, Parameters(params))
         schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
         names = {id(p): n for n, p in params.items()}
         if any(id(p) not in names for group in optimizer.param_groups for p in group["params"]):

@@ -20,6 +20,7 @@ from weft.patterns.training.attributes.attribute_state import (
 )
 from weft.patterns.training.compressed_buffers import momentum_of, set_momentum
 from weft.patterns.training.evaluation import has_modes
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.optimizer_state import custom_entries
 from weft.patterns.training.parameter_replacement import foreign_parameters_message
 from weft.patterns.training.parameters import describe_foreign_parameter
@@ -29,8 +30,8 @@ from weft.task import Parameters, Task
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise TaskError(
-            f"{name}.optimizer returned {type(optimizer).__name__}. Return one torch optimizer over the given params. "
-            "To use several optimizers for different parameters, wrap them in one (see examples/two_optimizers.py)."
+            f"{name}.optimizer returned {type(optimizer).__name__}. Return a torch optimizer over the given params, "
+            "or a list of optimizers over different parameters."
         )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         raise TaskError(
@@ -211,7 +212,7 @@ def scheduled(
     Yield (step, optimizer, scheduler) before each update. Nothing is yielded unless the task has a step-based
     scheduler.
     """
-    optimizer = task.optimizer(params)
+    optimizer = build_optimizer(task, params)
     schedule = task.schedule(optimizer, total_steps)
     if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
         return

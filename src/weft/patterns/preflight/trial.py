@@ -59,6 +59,7 @@ from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.gpu_clock import synchronized_time
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameters import (
     check_not_compiled,
@@ -146,7 +147,7 @@ def collect_facts(
     trainable_ratio = abridgement.trainable_ratio
     pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
-    optimizer = task.optimizer(Parameters(params))
+    optimizer = build_optimizer(task, Parameters(params))
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
     schedule = task.schedule(optimizer, 100)
@@ -197,6 +198,11 @@ def collect_facts(
         max_norm_warning(model, name, workers),
         *dict.fromkeys(data.warnings),
     ]
+    if any(p.dtype == torch.bfloat16 for p in params.values()):
+        messages.append(
+            f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
+            "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
+        )
     about_loss, source = "", probe_source(data, batches)
     checks = not is_checked or pattern.workload.has_private_data
     # The privacy guarantee relies on these checks, so a small batch does not weaken them.

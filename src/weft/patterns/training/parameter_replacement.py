@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from torch import nn
 
 from weft.errors import TaskError
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.task import Parameters, Task
 
 #: For each replaced parameter: its module's parameter dict, its name there, and the original parameter.
@@ -71,7 +72,7 @@ def check_optimizer_uses_params(task: Task, model: nn.Module) -> None:
     others = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
     with replaced_parameters(model, others):
         params = optimizer_parameters(model)
-        optimizer = task.optimizer(params)
+        optimizer = build_optimizer(task, params)
     given = {id(p) for p in params}
     if foreign := sum(id(p) not in given for group in optimizer.param_groups for p in group["params"]):
         raise TaskError(foreign_parameters_message(type(task).__name__, foreign))

@@ -35,6 +35,7 @@ from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gpu_clock import GpuClock
 from weft.patterns.training.huggingface_meta import huggingface_meta
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ParameterWatcher
@@ -117,7 +118,7 @@ class Replica(WorkerModel):
         self.buffers.begin()
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
-        return self.task.optimizer(Parameters(self.params))
+        return build_optimizer(self.task, Parameters(self.params))
 
     def _training_set(self, train: Any) -> Any:
         """Return this worker's training set, which has flipped labels if the worker is a label-flipping attacker."""

@@ -23,6 +23,7 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import trainable
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.replica import NULL_CONTEXT, split_microbatches
 from weft.patterns.training.rng_state import (
@@ -50,7 +51,7 @@ class ReferenceLoop:
         seed_everything(key_int(config.seed, "init"))
         self.model = build_model(task, self.device, request.facts.casting)
         self.params = trainable(self.model)
-        self.optimizer = task.optimizer(Parameters(self.params))
+        self.optimizer = build_optimizer(task, Parameters(self.params))
         self.schedule = make_schedule(task, self.optimizer, request.total_steps, request.facts.schedule_metric)
         self.attributes = AttributeState(task, self.model)
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)

@@ -38,6 +38,10 @@ MAX_WORKERS = 1024  # the slots of a host that is examined alone
 MAX_DETAIL = 500  # characters
 #: The patterns that can be checked with one worker, and therefore on a single GPU.
 WORK_ALONE = ("allreduce", "localsgd", "ps", "federated")
+MASKED_ATTENTION = "masked attention"
+CHANNELS_LAST = "channels_last"
+#: A second model to check under some patterns.
+CASES = {"tensor": MASKED_ATTENTION, "allreduce": CHANNELS_LAST}
 
 REPORT = "If the checks above passed, this is probably a bug in Weft, so please report it with this table."
 FIX_TORCH = 'Check that `python -c "import torch"` works there, and reinstall torch if it does not.'
@@ -265,16 +269,21 @@ class Examiner(Observer):
     def check_patterns(self, layout: Callable[[str], tuple[int, str]]) -> None:
         for pattern in PATTERNS:
             self.check(pattern, partial(self.train, pattern, *layout(pattern)), REPORT)
+            if case := CASES.get(pattern):
+                self.check(case, partial(self.train, pattern, *layout(pattern), case), REPORT)
 
-    def train(self, pattern: str, workers: int, device: str) -> Finding:
-        """Train for a few steps in float64, and compare the final parameters with those of a plain loop on the CPU."""
+    def train(self, pattern: str, workers: int, device: str, case: str = "") -> Finding:
+        """Train for a few steps, and compare the final parameters with those of a plain float64 loop on the CPU."""
+        options = {"workers": workers, "case": case}
+        in_bf16 = case == MASKED_ATTENTION
         is_federated = pattern == "federated"  # its batch is that of one client
         config = make_config(
             "weft.tools.doctor.task:SelfTest",
             pattern,
             Hosts() if self.hosts else Local(),
-            {"workers": workers},
-            options_for(pattern, workers),
+            options,
+            {"autocast": "bf16"} if in_bf16 else options_for(pattern, workers),
+            dtype="float32" if in_bf16 else "auto",
             batch=EXAMPLES_PER_WORKER // 2 if is_federated else EXAMPLES_PER_WORKER * workers,
             workers=workers,
             hosts=self.host or self.config.hosts,
@@ -293,13 +302,13 @@ class Examiner(Observer):
                 start(config, session, self, folder, interrupts := Interrupts())
                 if interrupts.count:  # the signal came too late to stop the run
                     raise Interrupted("Stopped.")
-                payload = {"workers": workers, "folder": folder, "config": {"device": "cpu"}}
+                payload = {"options": options, "folder": folder, "config": {"device": "cpu"}}
                 difference = call(session.local, self, "weft.tools.doctor.task:compare", payload)["difference"]
             except BaseException:
                 self.close()  # stop all writers before the folder is removed
                 raise
         who = count(workers, "worker")
-        if difference <= TOLERANCES["cpu"]["float64"]:
+        if difference <= TOLERANCES["script"]["bfloat16" if in_bf16 else "float64"]:
             return Finding("ok", f"{who}: same as one process ({difference:.0e})")
         how = f"differs from one process by {difference:.1e}" if math.isfinite(difference) else "is not finite"
         return Finding("failed", f"{who}: the result {how}")

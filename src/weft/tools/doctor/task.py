@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 from weft.clusters.base import ProcessHandle
 from weft.finished_run.difference import final_parameters
 from weft.task import Parameters, Task
-from weft.tools.doctor.checks import COMPUTES_ON, EXAMPLES_PER_WORKER, STEPS
+from weft.tools.doctor.checks import CHANNELS_LAST, COMPUTES_ON, EXAMPLES_PER_WORKER, MASKED_ATTENTION, STEPS
 
 WIDTH = 8
 
@@ -38,32 +38,57 @@ class Block(nn.Module):
         return x + update
 
 
+class MaskedAttention(nn.Module):
+    def __init__(self, heads: int) -> None:
+        super().__init__()
+        self.qkv = nn.ModuleList(nn.Linear(WIDTH, heads * WIDTH) for _ in range(3))
+        self.out = nn.Linear(heads * WIDTH, WIDTH)
+
+    def forward(self, x: Tensor) -> Any:
+        q, k, v = (layer(x).unflatten(2, (-1, WIDTH)).transpose(1, 2) for layer in self.qkv)
+        mask = x[:, None, None, :, 0] > -0.5  # as for padding, each example hides other keys
+        return self.out(F.scaled_dot_product_attention(q, k, v, mask).transpose(1, 2).flatten(2))
+
+
 @dataclass
 class SelfTest(Task):
-    """Full-batch gradient descent on a residual MLP that ``workers`` workers can split in every way."""
+    """Full-batch gradient descent on a residual MLP that ``workers`` workers can split in every way.
+
+    ``case`` adds a first layer for which GPUs have special kernels.
+    """
 
     workers: int = 2
+    case: str = ""
 
     def model(self) -> nn.Module:
         torch.manual_seed(0)
-        return nn.Sequential(*(Block(4 * self.workers) for _ in range(2 * self.workers))).double()
+        model = nn.Sequential(*(Block(4 * self.workers) for _ in range(2 * self.workers)))
+        if self.case == MASKED_ATTENTION:
+            model.insert(0, MaskedAttention(self.workers))
+        if self.case == CHANNELS_LAST:
+            model.insert(0, nn.Conv2d(WIDTH, WIDTH, 3, padding=1))
+            nn.utils.convert_conv2d_weight_memory_format(model, torch.channels_last)
+        return model.double()
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
         generator = torch.Generator().manual_seed(0)
-        x, y = torch.randn(2, EXAMPLES_PER_WORKER * self.workers, WIDTH, generator=generator, dtype=torch.float64)
+        shape = [WIDTH] * {MASKED_ATTENTION: 2, CHANNELS_LAST: 3}.get(self.case, 1)
+        x, y = torch.randn(2, EXAMPLES_PER_WORKER * self.workers, *shape, generator=generator, dtype=torch.float64)
         return TensorDataset(x, y), TensorDataset(x, y)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         return F.mse_loss(model(batch[0]), batch[1])
 
     def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.1 / self.workers)
+        # A fused kernel needs each gradient in the memory layout of its parameter.
+        return torch.optim.SGD(params, lr=0.1 / self.workers, fused=self.case == CHANNELS_LAST or None)
 
 
 def compare(handle: ProcessHandle) -> None:
     """Report how far a run's final parameters are from those of a plain loop, relative to how far they moved."""
-    task = SelfTest(handle.spec.payload["workers"])
+    task = SelfTest(**handle.spec.payload["options"])
     model, batch = task.model(), task.data()[0].tensors
+    nn.utils.convert_conv2d_weight_memory_format(model, torch.contiguous_format)
     params = dict(model.named_parameters())
     optimizer, initial = task.optimizer(Parameters(params)), parameters_to_vector(params.values()).detach()
     for _ in range(STEPS):
@@ -71,5 +96,5 @@ def compare(handle: ProcessHandle) -> None:
         task.loss(model, batch).backward()
         optimizer.step()
     trained, expected = final_parameters(handle.spec.payload["folder"]), parameters_to_vector(params.values()).detach()
-    found = parameters_to_vector(trained[name] for name in params)
+    found = parameters_to_vector(trained[name].flatten() for name in params)
     handle.send({"difference": float((found - expected).norm() / (expected - initial).norm())})

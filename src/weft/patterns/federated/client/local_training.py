@@ -18,6 +18,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.batches import check_loss
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Parameters, Task, count_examples
@@ -74,7 +75,7 @@ class ClientTrainer:
         """Return an optimizer without state. One with hooks or of an unknown class may hide state, so it is rebuilt."""
         optimizer = self.optimizer
         if type(optimizer) not in ELEMENTWISE or has_hooks(optimizer):
-            optimizer = self.task.optimizer(Parameters(self.global_model.named))
+            optimizer = build_optimizer(self.task, Parameters(self.global_model.named))
         optimizer.state.clear()
         set_options(optimizer, request.options)
         return optimizer

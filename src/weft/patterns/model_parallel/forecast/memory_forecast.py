@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from weft.codecs.spec import NONE
+from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.scaled_facts import activation_bytes
@@ -61,15 +62,16 @@ def _gathered_bytes(split: ModelSplit) -> int:
     all-gather and the previous block's reduce-scatter are in flight at the same time.
     """
     facts = split.facts
-    in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
-    rest = facts.param_bytes - in_blocks
-    gathered = largest if split.reshard_after_forward else in_blocks
 
-    # Frozen parameters have no gradients.
-    params = trainable(facts.params)
-    by_block = [sum(p.nbytes for p in params if p.name.startswith(f"{name}.")) for name in facts.sharding.block_bytes]
-    block_gradients = max(by_block, default=0)
-    gradients = facts.trainable_bytes - sum(by_block) + block_gradients
+    def sizes(params: list[ParamFact]) -> tuple[int, int, int]:
+        """Return the bytes of ``params`` in all blocks, in the largest block, and outside any block."""
+        blocks = [sum(p.nbytes for p in params if p.name.startswith(f"{name}.")) for name in facts.sharding.block_bytes]
+        return sum(blocks), max(blocks, default=0), sum(p.nbytes for p in params) - sum(blocks)
+
+    in_blocks, largest, rest = sizes(facts.gathered_params)
+    _, block_gradients, rest_gradients = sizes(trainable(facts.params))
+    gathered = largest if split.reshard_after_forward else in_blocks
     if facts.device != "cpu":
         gathered += largest + block_gradients
-    return (rest + gathered + gradients + max(rest, largest)) // split.layout.tensor
+    buffer = max(rest, largest, rest_gradients, block_gradients)
+    return (rest + gathered + rest_gradients + block_gradients + buffer) // split.layout.tensor

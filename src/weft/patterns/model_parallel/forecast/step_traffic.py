@@ -59,9 +59,9 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Axis
 
 def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> AxisTraffic:
     facts, size, times = split.facts, split.layout.sharded, 2 if split.reshard_after_forward else 1
-    in_blocks = split.held_bytes(facts.params, in_blocks=True) * size
+    in_blocks = split.held_bytes(facts.gathered_params, in_blocks=True) * size
     # Parameters outside any block are gathered once and kept until the backward pass ends.
-    rest = split.held_bytes(facts.params) * size - in_blocks
+    rest = split.held_bytes(facts.gathered_params) * size - in_blocks
     gathered, reduced = times * in_blocks + rest, split.held_bytes(trainable(facts.params)) * size
     nbytes = all_gather_bytes(transport, gathered // size, size)
     nbytes += reduce_scatter_bytes(transport, reduced, size, bytes_for)
@@ -105,7 +105,8 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         twice = split.reshard_after_forward and facts.sharding.block_bytes
         when = "before forward and again before backward" if twice else "once"
         members = f"{layout.sharded} workers that shard one replica"
-        plans.append(plan(SHARDED, members, f"parameters ({dtypes}), gathered {when}; gradients", sent[SHARDED].nbytes))
+        kinds = ", ".join(sorted({p.dtype for p in facts.gathered_params}))
+        plans.append(plan(SHARDED, members, f"parameters ({kinds}), gathered {when}; gradients", sent[SHARDED].nbytes))
     plans += _between_stages(split, background_transport(transport, config.link))
     if layout.data > 1:
         members = f"{layout.data} workers that hold the same part"

@@ -1,4 +1,4 @@
-"""``fully_shard`` for parameters in any memory layout. FSDP itself accepts only contiguous ones."""
+"""``fully_shard`` for parameters with their own memory layout or gather precision, which FSDP itself lacks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import torch
 from torch import nn
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
 from torch.distributed.tensor import DTensor
 
@@ -42,3 +42,21 @@ def gather_with_strides(param: FSDPParam, strides: tuple[int, ...]) -> None:
         gathered.copy_(gathered.as_strided(gathered.shape, row_major).clone())
 
     vars(param)["init_unsharded_param"] = init_and_rearrange
+
+
+def fsdp_groups(model: nn.Module) -> list[Any]:
+    """Return FSDP's parameter groups: that of the parameters outside any block, if there are some, and the blocks'."""
+    modules = (module for module in model.modules() if isinstance(module, FSDPModule))
+    return [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
+
+
+def gather_in_bf16(model: nn.Module, names: list[str]) -> None:
+    """Gather the named parameters in bfloat16. Their shards and the reduction of their gradients stay in float32."""
+    chosen = {id(model.get_parameter(name)) for name in names}
+    policy = MixedPrecisionPolicy(torch.bfloat16)
+    for group in fsdp_groups(model):
+        for param in group.fsdp_params:
+            if id(param.sharded_param) in chosen:
+                param.init_dtype_attrs(policy)
+                param.init_dtype_attrs = lambda block_policy: None
+                param._get_grad_inner_tensor = lambda grad, inner=param._get_grad_inner_tensor: inner(grad.float())

@@ -14,6 +14,7 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, distributed_like, local, num_copies
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.update import tensor_norms
@@ -33,7 +34,7 @@ def make_optimizer(task: Task, model: nn.Module, device: torch.device) -> torch.
         if p.is_meta
     }
     with replaced_parameters(model, stand_ins):
-        optimizer = task.optimizer(optimizer_parameters(model))
+        optimizer = build_optimizer(task, optimizer_parameters(model))
     elsewhere = {id(p) for p in stand_ins.values()}
     for group in optimizer.param_groups:
         group["params"] = [p for p in group["params"] if id(p) not in elsewhere]

@@ -20,12 +20,14 @@ from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.device_mesh import PIPELINE, SHARDED
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
 from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
+from weft.patterns.model_parallel.replica.fsdp_evaluation import GatherOnDemand
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
+from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
@@ -124,6 +126,7 @@ class SplitReplica(Replica):
                 reshard=self.split.reshard_after_forward,
                 log=self.gather_log,
             )
+        gather_in_bf16(model, ctx.facts.gathered_in_bf16)
         release_large_blocks(self.release_bytes)
         if position.chosen is not None:
             self._make_pipeline(model, position.chosen)
@@ -349,9 +352,11 @@ class SplitReplica(Replica):
                 ) from error
 
     def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
-        if self.ctx.facts.sharding.is_small:
-            cast(FSDPModule, self.model).unshard()  # the task may call a block without calling the model
-        if self.pipeline is None:
+        if self.layout.sharded > 1:
+            gathers = GatherOnDemand(self.model, self.mesh_position.link_on(SHARDED))
+            with gathers.serving(self.ctx.facts.sharding.evaluates_outside_blocks):
+                parts = super()._evaluate(batch)
+        elif self.pipeline is None:
             parts = super()._evaluate(batch)
         else:
             parts = self._evaluate_in_stages(self.pipeline, batch)

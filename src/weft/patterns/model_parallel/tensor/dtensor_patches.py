@@ -34,11 +34,15 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     parts = [t for t in (*args, *kwargs.values()) if isinstance(t, DTensor)]
     mesh, shardable = parts[0].device_mesh, (Shard(0), Shard(1))
     like = next((t for t in parts if any(p in shardable for p in t.placements)), parts[0])
+    # The backward pass must be split like the forward pass, or a GPU kernel would sample another dropout mask.
+    like = next((t for t, argument in zip(args, op._schema.arguments) if argument.name == "logsumexp"), like)
     at = [p if p in shardable else Replicate() for p in like.placements]
 
     def part(value: Any) -> Any:
         if not isinstance(value, Tensor):
             return value
+        if isinstance(value, DTensor) and all(p.is_replicate() for p in value.placements):
+            value = value.to_local()  # redistributing would copy a mask, and lose the alignment that GPU kernels need
         if isinstance(value, DTensor):
             cut = [p if isinstance(p, Replicate) or varies_along(value, p.dim) else Replicate() for p in at]
             return value.redistribute(mesh, cut).to_local()
@@ -48,7 +52,8 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
         return value
 
     output = op(*map(part, args), **{key: part(value) for key, value in kwargs.items()})
-    return tuple(DTensor.from_local(t, mesh, at, run_check=False) for t in output)
+    # GPU kernels also return lengths and random seeds, which have no batch or head dimension.
+    return tree_map_only(Tensor, lambda t: DTensor.from_local(t, mesh, at) if t.dim() > 2 else t, output)
 
 
 def varies_along(value: Tensor, dim: int) -> bool:
@@ -56,11 +61,9 @@ def varies_along(value: Tensor, dim: int) -> bool:
     return value.dim() > 2 and value.shape[dim] > 1
 
 
-for _attention in (
-    aten._scaled_dot_product_flash_attention_for_cpu.default,
-    aten._scaled_dot_product_flash_attention_for_cpu_backward.default,
-):
-    HANDLERS[_attention] = _local_attention
+for _kernel in ("flash_attention_for_cpu", "flash_attention", "efficient_attention", "cudnn_attention"):
+    for _suffix in ("", "_backward"):
+        HANDLERS[getattr(aten, f"_scaled_dot_product_{_kernel}{_suffix}").default] = _local_attention
 
 
 def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

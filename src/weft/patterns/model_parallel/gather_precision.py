@@ -1,0 +1,70 @@
+"""Finds the float32 parameters that FSDP can gather in bfloat16, because autocast rounds them before every use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from weft.patterns.facts import Facts
+from weft.patterns.model_parallel.parameter_checks import check_results
+from weft.patterns.model_parallel.simulated_peers import one_line
+from weft.patterns.preflight.abridgement import Abridgement
+from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.evaluation import first_evaluation
+from weft.patterns.training.parameter_replacement import replaced_parameters
+from weft.patterns.training.precision import without_compilation
+
+
+def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool) -> Facts:
+    """Return ``facts`` with those parameters, and with the activations of ``share`` examples without their copies."""
+    model = tried.model
+    abridgement = Abridgement.of(model)
+    is_only_cast: dict[int, bool] = {}  # by storage, which a parameter shares with its views
+
+    class Uses(TorchDispatchMode):
+        def __torch_dispatch__(self, func: Any, types: Any, args: Any, kwargs: Any) -> Any:  # type: ignore[override]
+            is_cast = func is torch.ops.aten._to_copy.default and kwargs.get("dtype") == torch.bfloat16
+            for tensor in tree_leaves((args, kwargs)):
+                if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not func.is_view:
+                    key = tensor.untyped_storage().data_ptr()
+                    is_only_cast[key] = is_cast and is_only_cast.get(key, True)
+            return func(*args, **kwargs)
+
+    def run() -> Tensor:
+        with preserve_model_state(model), torch.autocast(next(model.parameters()).device.type, torch.bfloat16):
+            result = loss().detach()
+            first_evaluation(tried.task, model, tried.held_out)
+        return result
+
+    try:
+        with without_compilation():
+            with Uses():  # type: ignore[no-untyped-call]
+                expected = run()
+            params = {
+                name: p
+                for name, p in model.named_parameters()
+                if p.dtype == torch.float32 and is_only_cast.get(p.untyped_storage().data_ptr())
+            }
+            # The trace misses code that reads a parameter's dtype, so try the result.
+            rounded = {id(p): nn.Parameter(p.bfloat16(), p.requires_grad) for p in params.values()}
+            with replaced_parameters(model, rounded):
+                with abridgement.saved_bytes() as saved:
+                    torch.testing.assert_close(run(), expected, rtol=1e-4, atol=0, msg="the loss changes")
+                if reshards:  # the backward pass now reads the parameters instead of autocast's copies
+                    check_results(tried.task, model, loss)
+    except Exception as error:
+        facts.warnings.append(
+            f"Parameters are gathered in float32, which doubles that traffic, because a trial with bfloat16 failed "
+            f"({one_line(error)}). The result is not affected."
+        )
+        return facts
+    return replace(
+        facts, gathered_in_bf16=abridgement.extend(params), activation_bytes=saved.total * share // tried.microbatch
+    )

@@ -1,0 +1,64 @@
+"""Construction of a task's optimizer, which may consist of several."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, cast
+
+from torch.optim import Optimizer
+
+from weft.errors import TaskError
+from weft.patterns.training.evaluation import has_modes
+from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks
+from weft.task import Parameters, Task
+
+
+def build_optimizer(task: Task, params: Parameters) -> Optimizer:
+    """Call ``task.optimizer``, and combine the optimizers if it returns several."""
+    result = task.optimizer(params)
+    if isinstance(result, list | tuple) and result and all(isinstance(part, Optimizer) for part in result):
+        return CombinedOptimizer(result) if len(result) > 1 else result[0]
+    return cast(Optimizer, result)  # the preflight rejects anything else
+
+
+class CombinedOptimizer(Optimizer):
+    """An optimizer that owns the parameter groups and the state of several others, and steps them in order."""
+
+    def __init__(self, parts: Sequence[Optimizer]) -> None:
+        try:
+            super().__init__([group for part in parts for group in part.param_groups], {})
+        except ValueError as error:
+            raise TaskError(
+                f"The task's optimizers cannot be combined: {error}. Give each parameter to only one of them."
+            ) from error
+        for part in parts:
+            if has_hooks(part) or has_modes(part):
+                raise TaskError(
+                    f"{type(part).__name__} has step hooks or train() and eval() modes, which Weft supports only for a "
+                    "single optimizer. Remove them, or return one optimizer with several parameter groups."
+                )
+            self.state.update(part.state)
+        self.parts = parts
+        self._share()
+
+    def _share(self) -> None:
+        groups = iter(self.param_groups)
+        for part in self.parts:
+            part.param_groups = [next(groups) for _ in part.param_groups]
+            part.state = self.state
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        if hasattr(self, "parts"):
+            raise TaskError(
+                "The task adds a parameter group, which belongs to none of its several optimizers. Create all groups "
+                "in optimizer(), with lr=0 for those that start later."
+            )
+        super().add_param_group(param_group)
+
+    def step(self) -> None:  # type: ignore[override]
+        for part in self.parts:
+            part.step()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        super().load_state_dict(state_dict)
+        self._share()  # loading has replaced the groups and the state

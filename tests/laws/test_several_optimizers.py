@@ -1,0 +1,83 @@
+"""A task with several optimizers trains as in a plain loop that steps each of them, also after a resume."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from tests.support.preflight import prepare
+from tests.support.reference import max_abs_difference
+from tests.support.split import Compressible
+from tests.support.tiers import rest_soak
+from torch.optim import SGD, Adagrad, AdamW
+
+import weft
+from weft.data.seeding import key_int
+from weft.errors import MemberFailed, TaskError
+from weft.finished_run.difference import final_parameters
+from weft.testing import kill
+
+STEPS = 4
+
+
+class Several(Compressible):
+    def optimizer(self, params):
+        # Adagrad creates its state at once, and AdamW in its first step.
+        matrices = Adagrad([p for p in params if p.ndim == 2], initial_accumulator_value=0.1)
+        return matrices, AdamW([p for p in params if p.ndim != 2])
+
+
+def plain_loop(task):
+    torch.manual_seed(key_int(0, "data"))
+    batch = [column.double() for column in task.data()[0].tensors]
+    torch.manual_seed(key_int(0, "init"))
+    model = task.model().double()
+    optimizers = task.optimizer(list(model.parameters()))
+    schedules = [task.schedule(optimizer, STEPS) for optimizer in optimizers]
+    for _ in range(STEPS):
+        model.zero_grad()
+        task.loss(model, batch).backward()
+        for each in (*optimizers, *schedules):
+            each.step()
+    return model.state_dict()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("first", "second"),
+    rest_soak(
+        [
+            ("sharded", "pipeline"),
+            ("pipeline", "tensor"),
+            ("tensor", "allreduce"),
+            ("allreduce", "ps"),
+            (weft.Mesh(sharded=2), "sharded"),
+        ]
+    ),
+)
+def test_several_optimizers_equal_a_plain_loop(tmp_path, first, second):
+    run_dir = tmp_path / "run"
+    settings = {"workers": 2, "batch": 211, "steps": STEPS, "dtype": "float64", "save_every": 2, "restarts": 0}
+    with pytest.raises(MemberFailed):
+        weft.run(Several(), first, run_dir=run_dir, faults=[kill(rank=1, step=4)], **settings)
+    weft.resume(run_dir, task=Several(), pattern=second)
+    assert max_abs_difference(final_parameters(run_dir), plain_loop(Several())) < 1e-9
+
+
+def hooked(optimizer):
+    optimizer.register_step_post_hook(lambda *_: None)
+    return optimizer
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda params: [], "returned list"),
+        (lambda params: [SGD(params), None], "returned list"),
+        (lambda params: [SGD(params), SGD(params[:1])], "only one of them"),
+        (lambda params: [SGD(params[1:]), hooked(SGD(params[:1]))], "step hooks"),
+    ],
+)
+def test_invalid_combinations_are_rejected(monkeypatch, make, message):
+    monkeypatch.setattr(Several, "optimizer", staticmethod(make))
+    with pytest.raises(TaskError, match=message):
+        prepare(Several(), weft.AllReduce(), 2)
