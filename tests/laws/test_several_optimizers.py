@@ -42,6 +42,7 @@ def plain_loop(task):
 
 
 @pytest.mark.multiprocess
+@pytest.mark.filterwarnings("error:Training changes")
 @pytest.mark.parametrize(
     ("first", "second"),
     rest_soak(

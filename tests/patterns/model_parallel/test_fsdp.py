@@ -78,7 +78,7 @@ def test_only_what_autocast_rounds_is_gathered_in_bf16(task, is_old_run, layers,
 
 @pytest.mark.multiprocess
 def test_bf16_gathers_halve_their_traffic_and_keep_the_result(tmp_path):
-    settings = {"workers": 2, "steps": 5, "link": "shm", "save_every": 0}
+    settings = {"workers": 2, "steps": 20, "link": "shm", "save_every": 0}
     result = weft.run(Mixed(), BF16, run_dir=tmp_path / "run", **settings)
     plain = weft.run(Mixed(), weft.AllReduce(autocast="bf16"), run_dir=tmp_path / "plain", **settings)
     assert max_abs_difference(final_parameters(result.run_dir), final_parameters(plain.run_dir)) < 1e-6
@@ -87,7 +87,7 @@ def test_bf16_gathers_halve_their_traffic_and_keep_the_result(tmp_path):
     expected = sum(p.numel() for p in Mixed().model().parameters()) / 2 * (2 + 2 + 4)
     planned = sum(link["bytes_per_step"] for link in json.loads((tmp_path / "run/plan.json").read_text())["links"])
     assert planned == pytest.approx(expected, rel=0.05)
-    assert result.bytes_sent / 2 / 5 == pytest.approx(planned, rel=0.02)
+    assert result.bytes_sent / 2 / 20 == pytest.approx(planned, rel=0.02)
 
 
 class Generates(Compressible):
@@ -107,8 +107,8 @@ class Generates(Compressible):
             for block in (block for block, value in zip(model.blocks, x) if value > 0):
                 hidden = block(hidden)
             block = model.blocks[int(x[5] > 0)]
-            total += model.end(hidden + block.down(block.up(hidden))).sum()
-            total += (hidden @ block.up.weight.T).sum()
+            total = total + model.end(hidden + block.down(block.up(hidden))).sum()
+            total = total + (hidden @ block.up.weight.T).sum()
             if self.reshards and type(model) is not CompressibleNet:
                 assert all(hasattr(p, "placements") for p in model.blocks.parameters()), "a block stays gathered"
         return {"total": (total, len(batch[0]))}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,7 +23,7 @@ def shard_module(module: nn.Module, **options: Any) -> None:
         p = owner.get_parameter(name)
         p.data = p.data.contiguous()
     fully_shard(module, **options)
-    for group in cast(FSDPModule, module)._get_fsdp_state()._fsdp_param_groups:
+    for group in fsdp_groups(module):
         for param in group.fsdp_params:
             original = strides.get((param._module_info.module, param._module_info.param_name))
             if original is not None and original != param._contiguous_orig_stride:

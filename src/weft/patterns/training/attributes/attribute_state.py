@@ -32,6 +32,7 @@ from weft.patterns.training.attributes.object_parts import (
     remove_child,
     set_child,
 )
+from weft.patterns.training.optimizers.combined_optimizer import CombinedOptimizer
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.patterns.training.running_buffers import saved_buffers
@@ -382,7 +383,9 @@ class SnapshotWalker:
 
     def _parts(self, value: Any, depth: int) -> dict[Any, ValueSnapshot]:
         parts = children_of(value)
-        if value is self.state.optimizer:
+        optimizer = self.state.optimizer
+        combined = optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ()
+        if any(value is each for each in (optimizer, *combined)):
             parts = {key: part for key, part in parts.items() if key != "param_groups"}
         return {key: self.at(part, depth + 1) for key, part in parts.items()}
 
