@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from tests.support.preflight import prepare
-from tests.support.reference import max_abs_difference
+from tests.support.reference import Regression, max_abs_difference
 from tests.support.split import Compressible
 from tests.support.tiers import rest_soak
 from torch.optim import SGD, Adagrad, AdamW
@@ -62,6 +62,14 @@ def test_several_optimizers_equal_a_plain_loop(tmp_path, first, second):
         weft.run(Several(), first, run_dir=run_dir, faults=[kill(rank=1, step=4)], **settings)
     weft.resume(run_dir, task=Several(), pattern=second)
     assert max_abs_difference(final_parameters(run_dir), plain_loop(Several())) < 1e-9
+
+
+def test_muon_accepts_a_matrix_with_fewer_rows_than_workers():
+    class WithMuon(Regression):
+        def optimizer(self, params):
+            return torch.optim.Muon(params[::2]), AdamW(params[1::2])
+
+    prepare(WithMuon(), weft.Sharded(), 2)
 
 
 def hooked(optimizer):

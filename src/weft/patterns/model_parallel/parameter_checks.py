@@ -19,7 +19,7 @@ from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
-from weft.patterns.model_parallel.replica.dtensors import local, placed_like
+from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -48,7 +48,8 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
                 for part in parts:
                     if part.numel():  # the parameters of skipped blocks are empty
                         part.grad = placed_like(torch.randn_like(local(part)), part)
-                optimizer.step()
+                with ReadFullValues():
+                    optimizer.step()
         except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # DTensor can raise any exception type

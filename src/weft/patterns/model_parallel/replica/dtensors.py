@@ -91,4 +91,9 @@ class ReadFullValues(TorchFunctionMode):
             args = (full_tensor(args[0]), *args[1:])
         # Scalar keyword arguments such as alpha= are read in C++, where this mode cannot intercept them.
         rest = {key: value if key == "out" else summed(value) for key, value in (kwargs or {}).items()}
+        if func is Tensor.add_ and len(args) == 2 and all(isinstance(t, DTensor) for t in args):
+            param, update = args
+            # DTensor cannot reshard an update, such as Muon's, for a parameter with fewer rows than workers.
+            if param.is_leaf and param.requires_grad and param.shape == update.shape:
+                args = (param, update.redistribute(placements=param.placements))
         return func(*args[:1], *map(summed, args[1:]), **rest)
