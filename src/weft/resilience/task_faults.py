@@ -39,7 +39,7 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
             return value
         return _Slower.apply(value, factor - 1, uncontended_time() - begun)  # type: ignore[no-any-return, no-untyped-call]
 
-    def optimizer(params: Any) -> torch.optim.Optimizer:
+    def optimizer(params: Any) -> Any:
         made = optimizer_of(params)
         begun = [0.0]
 
@@ -50,8 +50,9 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
             if is_due():
                 _sleep((factor - 1) * (uncontended_time() - begun[0]))
 
-        made.register_step_pre_hook(before)
-        made.register_step_post_hook(after)
+        for each in made if isinstance(made, Sequence) else [made]:
+            each.register_step_pre_hook(before)
+            each.register_step_post_hook(after)
         return made
 
     task.loss, task.optimizer = loss, optimizer  # type: ignore[method-assign]

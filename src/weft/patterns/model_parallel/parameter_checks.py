@@ -18,8 +18,7 @@ from torch.utils._pytree import tree_flatten
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
-from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, local, placed_like
+from weft.patterns.model_parallel.replica.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -91,10 +90,6 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
             f"{who}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one worker "
             "holds. Clip with -o clip_norm=VALUE instead of a hook, or use --pattern allreduce."
         )
-
-
-#: Operations that are safe on a parameter while it is sharded.
-SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
 
 
 def check_frozen(task: Task, model: nn.Module) -> None:

@@ -20,7 +20,8 @@ from weft.patterns.training.attributes.attribute_state import (
 )
 from weft.patterns.training.compressed_buffers import momentum_of, set_momentum
 from weft.patterns.training.evaluation import has_modes
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
+from weft.patterns.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
+from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks
 from weft.patterns.training.optimizers.optimizer_state import custom_entries
 from weft.patterns.training.parameter_replacement import foreign_parameters_message
 from weft.patterns.training.parameters import describe_foreign_parameter
@@ -38,6 +39,12 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
             f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has no hooks and no state that can "
             "be saved. Call super().__init__(params, defaults) in its __init__."
         )
+    for part in optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ():
+        if has_hooks(part) or has_modes(part):
+            raise TaskError(
+                f"{type(part).__name__} has step hooks or train() and eval() modes, which Weft supports only for a "
+                "single optimizer. Remove them, or return one optimizer with several parameter groups."
+            )
     given = {id(p) for p in params.values()}
     held = [p for g in optimizer.param_groups for p in g["params"]]
     if foreign := [p for p in held if id(p) not in given]:

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.overrides import TorchFunctionMode
 
-from weft.patterns.model_parallel.pipeline.stage_runner import READS_VALUES
+from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA, READS_VALUES
 
 
 def local(tensor: Tensor) -> Tensor:
@@ -97,3 +97,7 @@ class ReadFullValues(TorchFunctionMode):
             if param.is_leaf and param.requires_grad and param.shape == update.shape:
                 args = (param, update.redistribute(placements=param.placements))
         return func(*args[:1], *map(summed, args[1:]), **rest)
+
+
+#: Operations that are safe on a parameter while it is sharded.
+SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}

@@ -8,8 +8,6 @@ from typing import Any, cast
 from torch.optim import Optimizer
 
 from weft.errors import TaskError
-from weft.patterns.training.evaluation import has_modes
-from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks
 from weft.task import Parameters, Task
 
 
@@ -32,11 +30,6 @@ class CombinedOptimizer(Optimizer):
                 f"The task's optimizers cannot be combined: {error}. Give each parameter to only one of them."
             ) from error
         for part in parts:
-            if has_hooks(part) or has_modes(part):
-                raise TaskError(
-                    f"{type(part).__name__} has step hooks or train() and eval() modes, which Weft supports only for a "
-                    "single optimizer. Remove them, or return one optimizer with several parameter groups."
-                )
             self.state.update(part.state)
         self.parts = parts
         self._share()
