@@ -18,10 +18,10 @@ from torch.utils._pytree import tree_flatten
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.replica.dtensors import local, placed_like
+from weft.patterns.model_parallel.replica.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
-from weft.patterns.model_parallel.torch_functions import READS_METADATA
 from weft.patterns.training.evaluation import evaluating
+from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.training.parameters import hooked_parameter
@@ -32,7 +32,7 @@ STEPS = 2  # some optimizers create their state in the first step and use it in 
 
 def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
     """Raise Incompatible if the optimizer fails on parameters that are DTensors with ``degree`` shards."""
-    if type(task.optimizer(optimizer_parameters(model))) in ELEMENTWISE:
+    if type(build_optimizer(task, optimizer_parameters(model))) in ELEMENTWISE:
         return
     name = ""
     with process_groups(SimulatedPeers(degree)):
@@ -41,13 +41,14 @@ def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
         try:
             with replaced_parameters(model, cut):
                 parts = optimizer_parameters(model)
-                optimizer = task.optimizer(parts)
+                optimizer = build_optimizer(task, parts)
             name = type(optimizer).__name__
             for _ in range(STEPS):
                 for part in parts:
                     if part.numel():  # the parameters of skipped blocks are empty
                         part.grad = placed_like(torch.randn_like(local(part)), part)
-                optimizer.step()
+                with ReadFullValues():
+                    optimizer.step()
         except (WeftError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # DTensor can raise any exception type
@@ -83,16 +84,12 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
             "with -o clip_norm=VALUE, scale updates with a parameter group that has its own learning rate, or use "
             "--pattern allreduce."
         )
-    optimizer = task.optimizer(optimizer_parameters(model))
+    optimizer = build_optimizer(task, optimizer_parameters(model))
     if has_hooks(optimizer):
         raise Incompatible(
             f"{who}'s {type(optimizer).__name__} has step hooks, which would see only the parameters that one worker "
             "holds. Clip with -o clip_norm=VALUE instead of a hook, or use --pattern allreduce."
         )
-
-
-#: Operations that are safe on a parameter while it is sharded.
-SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
 
 
 def check_frozen(task: Task, model: nn.Module) -> None:
@@ -103,7 +100,7 @@ def check_frozen(task: Task, model: nn.Module) -> None:
     others = {id(p): nn.Parameter(p.detach()) for p in model.parameters() if p.is_floating_point()}
     with replaced_parameters(model, others):
         try:
-            task.optimizer(optimizer_parameters(model))
+            build_optimizer(task, optimizer_parameters(model))
         except Exception:  # the task may accept only the parameters that model() left trainable
             return
         name = next((n for n, p in model.named_parameters() if not p.requires_grad and p.is_floating_point()), "")
@@ -138,7 +135,7 @@ def check_modes(task: Task, model: nn.Module) -> None:
         )
 
 
-def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> Tensor:
+def check_uses(task: Task, model: nn.Module, loss: Callable[[], Any], stays: bool, has_root: bool = False) -> Any:
     """Check that ``loss`` uses each parameter only while FSDP would have it gathered, and return its result.
 
     A parameter is gathered during the forward pass of its block. Parameters outside any block are gathered when the
@@ -146,6 +143,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
     Args:
         stays: Whether blocks stay gathered after their forward pass (``reshard=false``).
+        has_root: Whether the parameters outside any block are gathered from the start.
 
     Raises:
         TaskError: If a parameter is used while it would be sharded, or is shared across a block boundary.
@@ -172,7 +170,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
                     f"{name!r} and {last!r}. Put both modules in the same block in the task's blocks(model), or use "
                     "--pattern allreduce, tensor or pipeline."
                 )
-    inside: set[str] = set()
+    inside = {""} if has_root else set()
     handles = []
     for unit, module in {**blocks, "": model}.items():
         handles.append(module.register_forward_pre_hook(lambda *_, unit=unit: inside.add(unit), prepend=True))
