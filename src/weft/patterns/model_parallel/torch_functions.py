@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_flatten
 #: Operations that use only the shape, dtype and device of one argument, mapped to the position of that argument.
 SHAPE_ONLY_ARGUMENT: dict[Any, int] = {
     **dict.fromkeys((torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like), 0),
-    **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like), 0),
+    **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like, Tensor.new), 0),
     **dict.fromkeys((Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor), 0),
     **dict.fromkeys((Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as), 1),
     **{getattr(Tensor, name).__get__: 0 for name in ("device", "is_meta", "is_cuda", "is_cpu")},
@@ -63,6 +63,6 @@ def with_stand_in(func: Any, args: Sequence[Any], device: torch.device) -> Seque
 
 def value_inputs(func: Any, args: Sequence[Any], kwargs: Any) -> list[Tensor]:
     """Return the tensors whose values a call of ``func`` needs."""
-    if func in READS_METADATA:
+    if func in READS_METADATA and func not in (Tensor.stride, Tensor.is_contiguous):  # stand-ins have other strides
         return []
     return tensors_of([[each for index, each in enumerate(args) if index != SHAPE_ONLY_ARGUMENT.get(func)], kwargs])

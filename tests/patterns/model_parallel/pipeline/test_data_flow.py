@@ -15,11 +15,12 @@ import weft
 from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline import stage_profiler
-from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients
+from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
 from weft.patterns.model_parallel.pipeline.preflight import learn
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
+from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.parameter_replacement import replace_parameters
 
 
@@ -154,9 +155,45 @@ def by_size(net, x):
     return x + early if len(x) == 7 else x
 
 
+def optional_mask(net, x):
+    if len(x) == 7:
+        x = x.masked_fill(x > 1, 0)
+    return net.blocks(x) + x
+
+
+def independent_output(net, x):
+    a, b, c = net.blocks
+    x, bias = b(a(x), body=lambda block, x: (x.sin(), 2 * block.linear.bias))
+    return c(x + bias)
+
+
+def stop_gradient(net, x):
+    return net.blocks[1:](net.blocks[0](x).detach())
+
+
+def memory_format(net, x):
+    for block in net.blocks:
+        x = block(x, body=lambda block, x: block.linear(x).view(-1, 2, 3).permute(1, 2, 0))
+        assert not x.is_contiguous()
+        x = x.permute(2, 0, 1).view(-1).view(-1, 6)
+    return x
+
+
+def reshaped_in_place(net, x):
+    rows, _, columns = x.unsqueeze_(1).shape
+    return net.blocks(x.view(rows, columns))
+
+
+def cached(net, x):
+    if not hasattr(net, "scale"):
+        net.scale = x.new(6).fill_(2)
+    return net.blocks(x) * net.scale
+
+
 #: Each forward pass, with the blocks after which no stage can end.
 INVALID = {
     **dict.fromkeys([skips, side_input, attributes, hooks, stack, structures, in_place, values, detached], ()),
+    **dict.fromkeys([optional_mask, independent_output, stop_gradient, memory_format, reshaped_in_place, cached], ()),
     checkpoints: (),
     custom_function: (),
     segment: ("blocks.0",),
@@ -205,11 +242,15 @@ def run_apart(task, model, facts, stages, batch):
         result = staged.run(lambda part=part: task.loss(part, batch), items, received)
         passes.append((part, needing_gradients(received), needing_gradients(result)))
         if isinstance(result, Boundary):
-            received = Boundary.from_message([t.clone() for t in result.to_message()], staged.device)
+            received = Boundary.from_message([t.contiguous().clone() for t in result.to_message()], staged.device)
     grads = [torch.ones(())]
     gradients = {}
     for part, inputs, outputs in reversed(passes):
-        grads = full_backward(outputs, grads, inputs)
+        if facts.unsplit or facts.flow.has_side_gradients:
+            grads = full_backward(outputs, grads, inputs)
+        else:
+            grads, later = input_gradient(outputs, grads, inputs, list(part.parameters()))
+            later()
         gradients |= {n: gradients.get(n, 0) + p.grad for n, p in part.named_parameters() if p.grad is not None}
     return result, gradients
 
@@ -231,6 +272,52 @@ def test_every_valid_split_equals_plain_pytorch(middle):
     end = len(facts.items)
     for stages in [[range(k, k + 1) for k in range(end)], *([range(k), range(k, end)] for k in range(1, end))]:
         torch.testing.assert_close(run_apart(task, model, facts, stages, data[20:27]), expected)
+
+
+@pytest.mark.ci
+def test_the_facts_of_an_abridged_model_hold_for_the_full_model():
+    def u_shape(net, x):
+        left = [x * k for k in range(5)]
+        for block in net.blocks:
+            x = block(x, left, body=lambda block, x, left: block.linear(x) + left.pop())
+        return x
+
+    task = Wired(u_shape)
+    batch = task.data()[0][:5]
+    model = task.model()
+    model.blocks.extend([Block(), Block()])
+    abridged = copy.deepcopy(model)
+    Abridgement(abridged, {"blocks.2": "blocks.1", "blocks.3": "blocks.1"}).apply()
+    facts = learn(task, abridged, batch, batch)
+    loss, _ = run_apart(task, model, facts, [range(k, k + 1) for k in range(6)], batch)
+    torch.testing.assert_close(loss, task.loss(model, batch))
+
+
+@pytest.mark.ci
+def test_later_stages_update_a_counter_that_the_next_call_reads():
+    def count(block, x):
+        block.calls = getattr(block, "calls", 0) + 1
+        return block.linear(x)
+
+    def warm_up(net, x):
+        is_warm = getattr(net.blocks[0], "calls", 0) > 1000
+        return net.blocks[1:](net.blocks[0](x, body=count)) + is_warm
+
+    task = Wired(warm_up)
+    batch = task.data()[0][:5]
+    assert learn(task, task.model(), batch, batch).flow.opened == {".blocks.*"}
+
+
+@pytest.mark.parametrize("clamp", [lambda p: p.data.clamp_(max=9), lambda p: setattr(p, "data", p.data.clamp(max=9))])
+def test_a_write_to_a_parameter_of_two_stages_is_rejected(clamp):
+    def clamped(net, x):
+        clamp(net.end.bias)
+        return net.blocks(x)
+
+    task = Wired(clamped)
+    batch = task.data()[0][:5]
+    with pytest.raises(TaskError, match=r"writes to parameter 'end\.bias'"):
+        learn(task, task.model(), batch, batch)
 
 
 def test_only_live_tensors_are_sent():

@@ -11,7 +11,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.pipelining._backward import stage_backward_input, stage_backward_weight
+from torch.autograd.graph import get_gradient_edge
+from torch.distributed.pipelining._backward import (
+    construct_reverse_graph,
+    reverse_closure,
+    stage_backward_input,
+    stage_backward_weight,
+)
 
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.replica.dtensors import full_tensor
@@ -52,6 +58,10 @@ def input_gradient(
     outputs, grads = differentiable(outputs, grads)
     if not inputs or not outputs:
         return gradients_of(inputs), lambda: torch.autograd.backward(outputs, grads)
+    ends = [get_gradient_edge(t).node for t in outputs]
+    reached, _ = reverse_closure([get_gradient_edge(t).node for t in inputs], set(), construct_reverse_graph(ends))
+    if not reached.issuperset(ends):  # torch would lose the gradients of an output that depends on no input
+        return full_backward(outputs, grads, inputs), lambda: None
     roots = [t.clone() if t._is_view() or t.is_leaf else t for t in outputs]  # torch detaches them in place
     _, groups = stage_backward_input(roots, list(grads), list(inputs), iter(weights))
 

@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from weft.errors import TaskError
 from weft.patterns.facts import DataFlow
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, kind_of
-from weft.patterns.model_parallel.pipeline.tape import BLOCK_OUTPUT, Boundary, Tape
+from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import version_of
@@ -70,6 +70,7 @@ class DataFlowTracer(Tape):
         state = [*staged.model.named_parameters(), *staged.model.named_buffers()]
         self._names = WeakIdKeyDictionary({tensor: name for name, tensor in state})
         self._origins = WeakIdKeyDictionary()
+        self._written: set[object] = set()  # storages
         self._keys = WeakIdKeyDictionary()
         self._storages: dict[object, Origin | None] = {storage_of(t): BATCH for t in tensors_of(batch)}
         self._storages |= {storage_of(tensor): None for _, tensor in state}
@@ -84,6 +85,7 @@ class DataFlowTracer(Tape):
         result = super().__torch_function__(func, types, args, kwargs)
         for tensor, version in zip(inputs, versions, strict=True):
             if version_of(tensor) != version:
+                self._written.add(storage_of(tensor))
                 self._write(self._storages.get(storage_of(tensor)), func)
         for tensor in tensors_of(result):
             if not any(tensor is each for each in inputs):
@@ -125,6 +127,10 @@ class DataFlowTracer(Tape):
             self._open(here)
         return output
 
+    def begin_block(self, inputs: list[Tensor]) -> None:
+        self._use(inputs)  # a block that an abridged model skips does not read them
+        super().begin_block(inputs)
+
     def end_item(self, output: Any) -> None:
         self._hand_over(tensors_of(output))
         for tensor in tensors_of(output):
@@ -132,23 +138,33 @@ class DataFlowTracer(Tape):
         super().end_item(output)
         self._here = Origin(self.item)
 
-    def trace(self, code: Callable[[], Any]) -> Any:
+    def trace(self, code: Callable[[], Any]) -> None:
         """Run ``code``, and also follow the values that modules pass on in their attributes."""
         origins: dict[tuple[int, str], Origin] = {}
+        first_reads: dict[tuple[int, str], Origin] = {}
         set_attribute = nn.Module.__setattr__
 
         def write(module: nn.Module, key: str, value: Any) -> None:
             origins[id(module), key] = self._here
+            if first_reads.get((id(module), key), self._here) != self._here:  # the next call reads this value
+                self._open(self._here)
             set_attribute(module, key, value)
 
         def read(module: nn.Module, key: str) -> Any:
             self._reach(origins.get((id(module), key)))
+            first_reads.setdefault((id(module), key), self._here)
             return object.__getattribute__(module, key)
 
         with patch.multiple(nn.Module, __setattr__=write, __getattribute__=read):
             result = self.staged.run_with(self, code)
         self._hand_over(tensors_of(result))
-        return result
+        for name, p in self.staged.model.named_parameters():
+            is_written = storage_of(p) in self._written or self._storages.get(storage_of(p))
+            if is_written and len(self.uses[name]) > 1:
+                raise TaskError(
+                    f"The task writes to parameter {name!r} and uses it on both sides of a block, but only one "
+                    "pipeline stage would see the change. Move the write next to the use, or into the optimizer's step."
+                )
 
     def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
         return True
@@ -234,7 +250,7 @@ def extend_to_skipped_blocks(staged: StagedModel, uses: dict[str, list[int]]) ->
     for key in list(staged.flow.live):
         item, _, call = key.partition("/")
         source = names[int(item)]
-        if abridgement.count(source) > 1 and staged.is_open(source) and BLOCK_OUTPUT not in call:
+        if abridgement.count(source) > 1 and staged.is_open(source) and BLOCK not in call:
             for k, name in enumerate(names):
                 if abridgement.source(name) == source:
                     staged.flow.live[f"{k}/{call}"] = len(staged.names)  # any later item may read it

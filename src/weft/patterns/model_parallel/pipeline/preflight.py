@@ -7,7 +7,6 @@ from collections.abc import Collection
 from contextlib import ExitStack, closing
 from typing import Any
 
-import torch
 from torch import nn
 
 from weft.errors import Incompatible
@@ -97,7 +96,7 @@ def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
     """Return how often ``call`` runs each block, in execution order."""
     blocks = find_blocks(task, model)
     runs = Counter[str]()
-    with call.on(model) as code, torch.no_grad(), ExitStack() as hooks:
+    with call.on(model) as code, ExitStack() as hooks:
         for name, block in blocks.items():
             hooks.enter_context(block.register_forward_hook(lambda *_, name=name: runs.update([name])))
         code()

@@ -20,6 +20,7 @@ from torch import nn
 from weft.errors import TaskError
 from weft.patterns.facts import DataFlow, summarize_names
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
+from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.training.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.task import Task
 
@@ -100,6 +101,7 @@ class StagedModel:
             return call(*args, **kwargs)
         if k != tape.item:
             raise self._out_of_order(min(k, tape.item), "repeats" if k < tape.item else "skips")
+        tape.begin_block(tensors_of((args, kwargs)))
 
         def compute(*args: Any, **kwargs: Any) -> Any:
             return self.compute(k, call, args, kwargs)

@@ -31,7 +31,7 @@ from weft.patterns.training.attributes.attribute_state import PLAIN
 
 LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
 STATE = (-1, -1)  # its value for parameters and running buffers
-BLOCK_OUTPUT = "block output"
+BLOCK = "block "  # the prefix of the keys of a block's inputs and outputs
 RANDOM = re.compile(
     r"rand|dropout|bernoulli|multinomial|poisson|gumbel|(normal|uniform|exponential)_?$|^_sample|_gamma"
 )
@@ -46,17 +46,24 @@ class Boundary(NamedTuple):
     tensors: dict[int, Tensor]
 
     def to_message(self) -> list[Tensor]:
-        flags = [(number, t.requires_grad, t.is_cpu) for number, t in self.tensors.items()]
+        flags = []
+        tensors = []
+        for number, t in self.tensors.items():
+            order = list(range(t.ndim))
+            if all(t.stride()):  # keep the memory format, on which views and dropout masks depend
+                order.sort(key=t.stride, reverse=True)
+            flags.append((number, t.requires_grad, t.is_cpu, order))
+            tensors.append(local_tensor(t).detach().permute(order))
         header = torch.frombuffer(bytearray(msgspec.msgpack.encode([self.calls, flags])), dtype=torch.uint8)
-        return [header, *(local_tensor(t).detach() for t in self.tensors.values())]
+        return [header, *tensors]
 
     @classmethod
     def from_message(cls, message: Sequence[Tensor], device: torch.device) -> Boundary:
         calls, flags = msgspec.msgpack.decode(message[0].numpy().tobytes())
-        tensors = {
-            number: tensor.to("cpu" if is_cpu else device).detach().requires_grad_(requires_grad)
-            for (number, requires_grad, is_cpu), tensor in zip(flags, message[1:], strict=True)
-        }
+        tensors = {}
+        for (number, requires_grad, is_cpu, order), sent in zip(flags, message[1:], strict=True):
+            tensor = sent.to("cpu" if is_cpu else device).movedim(sorted(order), order)
+            tensors[number] = tensor.detach().requires_grad_(requires_grad)
         return cls(calls, tensors)
 
 
@@ -100,6 +107,8 @@ class Tape(TorchFunctionMode):
         result = self._call(name, run, inputs)
         if inputs and IN_PLACE.search(name):
             self._note_write(name, inputs[0])
+            if name in ("squeeze_", "unsqueeze_", "transpose_", "t_") and inputs[0].is_meta:
+                torch.no_grad()(run)()  # later code may read the new shape
         return result
 
     @property
@@ -121,11 +130,15 @@ class Tape(TorchFunctionMode):
 
         return self._call(name.rpartition(".")[2], run, inputs)
 
+    def begin_block(self, inputs: list[Tensor]) -> None:
+        """Give the block's inputs keys that hold even if another batch computes them with other calls."""
+        self._offer(f"{BLOCK}input", list(filter(self._owns, inputs)))
+
     def end_item(self, output: Any) -> None:
         """Continue with the next item, which always receives the ``output`` of this item's block."""
         earlier = self.kept
         self.kept = {}
-        self._offer(BLOCK_OUTPUT, tensors_of(output), self.item + 1)
+        self._offer(f"{BLOCK}output", tensors_of(output), self.item + 1)
         self.kept |= earlier
         self.item += 1
         self._counts.clear()
