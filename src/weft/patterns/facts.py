@@ -110,7 +110,7 @@ class DataFlow(msgspec.Struct, kw_only=True):
     """What crosses the boundaries of a pipeline besides the blocks' outputs (see model_parallel/pipeline/tape.py)."""
 
     live: dict[str, int] = {}  # the last item that needs a tensor, by "item/call/repetition/index in the result"
-    opened: set[str] = set()  # the open modules, with "*" for their indices
+    opened: set[str] = set()  # the open modules, with "*" for indices, and parameters that all stages write to
     has_side_gradients: bool = False  # one of the live tensors needs a gradient
     writes_in_place: bool = False  # an item modifies a tensor of an earlier one
 

@@ -309,15 +309,25 @@ def test_later_stages_update_a_counter_that_the_next_call_reads():
 
 
 @pytest.mark.parametrize("clamp", [lambda p: p.data.clamp_(max=9), lambda p: setattr(p, "data", p.data.clamp(max=9))])
-def test_a_write_to_a_parameter_of_two_stages_is_rejected(clamp):
-    def clamped(net, x):
+def test_a_write_to_a_parameter_reaches_all_stages_or_is_rejected(clamp):
+    def early(net, x):
         clamp(net.end.bias)
         return net.blocks(x)
 
-    task = Wired(clamped)
+    def late(net, x):
+        x = net.blocks(x)
+        clamp(net.first.bias)
+        return x
+
+    task = Wired(early)
     batch = task.data()[0][:5]
-    with pytest.raises(TaskError, match=r"writes to parameter 'end\.bias'"):
-        learn(task, task.model(), batch, batch)
+    facts = learn(task, task.model(), batch, batch)
+    model = task.model()
+    model.end.bias.data.fill_(20)
+    loss, _ = run_apart(task, model, facts, [range(2), range(2, 4)], batch)
+    torch.testing.assert_close(loss, task.loss(model, batch))
+    with pytest.raises(TaskError, match=r"writes to parameter 'first\.bias'"):
+        learn(Wired(late), Net(late), batch, batch)
 
 
 def test_only_live_tensors_are_sent():

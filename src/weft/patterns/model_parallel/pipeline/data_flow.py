@@ -70,7 +70,7 @@ class DataFlowTracer(Tape):
         state = [*staged.model.named_parameters(), *staged.model.named_buffers()]
         self._names = WeakIdKeyDictionary({tensor: name for name, tensor in state})
         self._origins = WeakIdKeyDictionary()
-        self._written: set[object] = set()  # storages
+        self._written: dict[object, Origin] = {}  # the latest write to each storage
         self._keys = WeakIdKeyDictionary()
         self._storages: dict[object, Origin | None] = {storage_of(t): BATCH for t in tensors_of(batch)}
         self._storages |= {storage_of(tensor): None for _, tensor in state}
@@ -85,7 +85,7 @@ class DataFlowTracer(Tape):
         result = super().__torch_function__(func, types, args, kwargs)
         for tensor, version in zip(inputs, versions, strict=True):
             if version_of(tensor) != version:
-                self._written.add(storage_of(tensor))
+                self._written[storage_of(tensor)] = self._here
                 self._write(self._storages.get(storage_of(tensor)), func)
         for tensor in tensors_of(result):
             if not any(tensor is each for each in inputs):
@@ -159,11 +159,14 @@ class DataFlowTracer(Tape):
             result = self.staged.run_with(self, code)
         self._hand_over(tensors_of(result))
         for name, p in self.staged.model.named_parameters():
-            is_written = storage_of(p) in self._written or self._storages.get(storage_of(p))
-            if is_written and len(self.uses[name]) > 1:
+            written_at = self._written.get(storage_of(p)) or self._storages.get(storage_of(p))
+            if written_at == Origin(0) and len(self.uses[name]) > 1:  # every stage can repeat this write
+                self.flow.opened.add(name)
+                self.uses[name].update(self.items)
+            elif written_at and len(self.uses[name]) > 1:
                 raise TaskError(
                     f"The task writes to parameter {name!r} and uses it on both sides of a block, but only one "
-                    "pipeline stage would see the change. Move the write next to the use, or into the optimizer's step."
+                    "pipeline stage would see the change. Move the write before the call of the model."
                 )
 
     def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:

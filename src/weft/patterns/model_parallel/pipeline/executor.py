@@ -207,7 +207,7 @@ class PipelineStep:
             ran = self.ran.pop(key)
             if inputs is None:
                 inputs = [torch.full_like(loss, self.shares[action.microbatch]) for loss in ran.output]
-            # PyTorch's split backward pass loses the gradients of outputs that do not depend on the inputs.
+            # PyTorch's split backward pass assumes a chain of blocks.
             if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
                 output = full_backward(ran.output, inputs, ran.inputs)
             else:

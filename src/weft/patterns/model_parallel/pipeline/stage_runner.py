@@ -58,8 +58,9 @@ class StagedModel:
         #: The buffers that a training step writes to, each with the last item that uses it.
         self.running: list[tuple[BufferSlot, int]] = []
         self._undo = ExitStack()
-        for p in model.parameters():
-            self._set(p, LEARNED, STATE)
+        for name, p in model.named_parameters():
+            if name not in self.flow.opened:
+                self._set(p, LEARNED, STATE)
         self._intercept("", model)
 
     def close(self) -> None:
