@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.backward import as_received
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
@@ -28,6 +27,7 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import program
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, rebuild_output
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
+from weft.patterns.training.blocks import find_blocks
 
 EQUAL = 1e-9
 

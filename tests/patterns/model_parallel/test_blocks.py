@@ -11,7 +11,8 @@ from tests.support.reference import Regression
 from torch import nn
 
 from weft.errors import TaskError
-from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
+from weft.patterns.model_parallel.blocks import is_gathered_at_once
+from weft.patterns.training.blocks import find_blocks
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
 

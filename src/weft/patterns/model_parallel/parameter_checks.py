@@ -17,10 +17,10 @@ from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
 from weft.patterns.model_parallel.replica.dtensors import local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from weft.errors import Incompatible
 from weft.patterns.facts import Facts, TensorFacts
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
+from weft.patterns.model_parallel.blocks import is_gathered_at_once
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
     check_frozen,
@@ -30,6 +30,7 @@ from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_te
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision
 

@@ -23,7 +23,6 @@ from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
 from weft.patterns.facts import Casting, ShardingFacts, summarize_names
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.blocks import find_blocks, with_own_parameters
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.patterns.model_parallel.replica import deferred_init
@@ -35,6 +34,7 @@ from weft.patterns.preflight.trial_step import NON_FINITE_LOSS
 from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.attributes.object_parts import hooks_of
 from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.blocks import find_blocks, with_own_parameters
 from weft.patterns.training.parameters import hooked_parameter
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task

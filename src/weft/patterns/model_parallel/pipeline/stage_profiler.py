@@ -16,7 +16,6 @@ from weft.errors import Incompatible
 from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.facts import ItemFact, PipelineFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.backward import as_received, differentiable, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
@@ -29,6 +28,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import (
 )
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import local_tensor
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.gpu_clock import synchronized_time
 from weft.task import Task
 

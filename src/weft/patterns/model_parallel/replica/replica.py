@@ -19,7 +19,6 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
@@ -34,6 +33,7 @@ from weft.patterns.model_parallel.replica.sliced_state import SlicedState
 from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.data_feed import SPARE_BATCH_SIZE
 from weft.patterns.training.evaluation import validate_sums
 from weft.patterns.training.parameter_replacement import keeping_attributes

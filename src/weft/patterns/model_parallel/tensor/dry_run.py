@@ -20,13 +20,13 @@ from torch.utils._pytree import tree_flatten
 from weft.comm.process_group_backend import process_groups
 from weft.errors import CommError, Incompatible
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.patterns.model_parallel.tensor.parallelize import columns_of, parallelize_model, tensor_parallel_context
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import SavedBytes
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.gpu_clock import synchronized_time
 from weft.task import Task

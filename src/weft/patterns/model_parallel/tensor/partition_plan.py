@@ -18,7 +18,6 @@ from torch import nn
 
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
@@ -33,6 +32,7 @@ from weft.patterns.model_parallel.tensor.linear_pairs import (
 )
 from weft.patterns.model_parallel.tensor.parallelize import KINDS, ROW
 from weft.patterns.preflight.abridgement import Abridgement
+from weft.patterns.training.blocks import find_blocks
 from weft.task import Task
 
 REMEDY = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
