@@ -9,6 +9,10 @@ Parts:
     step: `codelm -t size=medium` on 2 single-threaded workers, with 8 x 128 bytes per step and 8 micro-batches for
         pipelines. The baseline is the fastest setting of plain PyTorch over Gloo (peers/torch_split.py) with the same
         layout and schedule.
+    recompute: The peak memory of `codelm -t size=medium` under `sharded` on 2 workers, with 16 x 128 bytes per step,
+        with and without `-o recompute=true`. It makes one run of each.
+    llama: A Llama with 13M parameters (peers/llama_task.py) under `tensor` on 2 single-threaded workers, with 4 x 128
+        tokens per step. The baseline applies transformers' own plan with plain DTensor over Gloo.
     small: `digits` (6,090 parameters) on 2 workers with 64 examples per step, where fixed costs dominate. `sharded` and
         `pipeline` run with their defaults, against `allreduce` and the fastest of several settings of plain PyTorch.
     schedules: The step time of each schedule on 2 workers, against the prediction of `weft explain` made just before
@@ -18,8 +22,8 @@ Parts:
     layouts: Memory, bytes sent and step time, measured and predicted, for one worker, two replicas and each two-worker
         layout. It runs on one host and between two at 1 Gbit/s and 100 Mbit/s. --save writes docs/split.svg.
 
-With --device cuda, only memory (4 GPUs, as measured by torch's allocator) and step (2 GPUs, against NCCL) are run. The
-other parts test predictions of step time, which Weft makes only for CPUs.
+With --device cuda, only memory (4 GPUs, as measured by torch's allocator), recompute, step and llama (2 GPUs, against
+NCCL) are run. The other parts test predictions of step time, which Weft makes only for CPUs.
 
 Compared programs run in turns while the others are frozen (turns.py), so that they see the same machine load. A turn
 lasts 8 s and at least two full steps. Comparisons with PyTorch use three times as many turns of 4 s, and comparisons
@@ -29,6 +33,8 @@ The last line is a JSON object:
     mem_*: memory of the worst worker / that of a single process.
     mem_prediction_error: the largest |predicted / measured - 1| for memory.
     step_vs_torch_max: the largest ratio of Weft's step time to PyTorch's.
+    recompute_memory: memory of the worst worker with recompute / without it.
+    llama_vs_torch: Weft's step time for Llama / that of transformers' plan.
     small_*_vs_torch, small_*_vs_allreduce: the step time of a pattern on the small model / that of the baseline.
     schedule_error_max: the largest |predicted / measured - 1| over the schedules.
     schedule_regret: step time of the schedule that `auto` chose / that of the fastest - 1 (median over runs).
@@ -65,14 +71,15 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import AUTO
 from weft.report.exporters import SilentObserver
 from weft.testing.hosts import Host, hosts, why_not
 
-PARTS = ("memory", "step", "small", "schedules", "slowlink", "layouts")
-GPU_PARTS = ("memory", "step")
+PARTS = ("memory", "step", "recompute", "llama", "small", "schedules", "slowlink", "layouts")
+GPU_PARTS = ("memory", "step", "recompute", "llama")
 WANTED = {
     "mem_sharded": 0.35,
     "mem_pipeline": 0.40,
     "mem_tensor": 0.40,
     "mem_prediction_error": 0.10,
     "step_vs_torch_max": 1.03,
+    "llama_vs_torch": 1.0,
     "schedule_error_max": 0.10,
     "schedule_regret": 0.03,
 }
@@ -121,6 +128,8 @@ class Setup:
 
     @property
     def task(self) -> dict[str, Any]:
+        if self.name == "llama":
+            return {"seq_len": self.seq_len}
         return {"size": self.size, "test_windows": 2, "seq_len": self.seq_len} if self.name == "codelm" else {}
 
     @property
@@ -131,13 +140,16 @@ class Setup:
     def command(self, *pattern: str) -> list[str]:
         options = [word for key, value in self.task.items() for word in ("-t", f"{key}={value}")]
         sizes = ["--batch", str(self.batch), "--steps", str(self.warmup + self.steps), "--save-every", "0"]
-        return ["run", self.name, *options, "--pattern", *pattern, *sizes, "--device", self.device, "--json"]
+        task = str(PEERS / "llama_task.py") if self.name == "llama" else self.name
+        return ["run", task, *options, "--pattern", *pattern, *sizes, "--device", self.device, "--json"]
 
 
 LARGE = Setup("large", 4, 0, 3, seq_len=16)
 MEDIUM = Setup("medium", 8, 2, 8)
 SLOW = Setup("medium", 8, 1, 5)
 DIGITS = Setup("", 64, 30, 0, turn_s=1.0, name="digits")
+RECOMPUTE = Setup("medium", 16, 0, 3)
+LLAMA = Setup("", 4, 2, 0, seq_len=128, turn_s=4.0, name="llama")
 #: The setup for --quick.
 SMALL = Setup("small", 8, 1, 3, turn_s=3.0)
 SMALL_MEMORY = Setup("small", 4, 0, 2, seq_len=16)
@@ -186,6 +198,10 @@ def main() -> None:
     setup = replace(SMALL if args.quick else MEDIUM, device=args.device)
     if "step" in args.only:
         figures |= steps(setup, step_turns, ["1f1b"] if args.quick else list(WAYS), samples, say)
+    if "recompute" in args.only and not args.quick:
+        figures |= recompute(replace(RECOMPUTE, device=args.device), samples, say)
+    if "llama" in args.only and not args.quick:
+        figures |= llama(replace(LLAMA, device=args.device), args.turns, samples, say)
     if "small" in args.only and not args.quick:
         figures |= small(DIGITS, args.turns, samples, say)
     if "schedules" in args.only:
@@ -244,6 +260,18 @@ def memory(setup: Setup, rounds: int, at_once: int, samples: dict[str, Any], say
     return figures | {"mem_prediction_error": round(max(errors), 3)}
 
 
+def recompute(setup: Setup, samples: dict[str, Any], say: Say) -> dict[str, float]:
+    runs = {}
+    for value in ("false", "true"):
+        ours = runs[value] = weft_run(setup.command("sharded", "-o", f"recompute={value}"), 2, setup.warmup)
+        say(
+            f"recompute={value}: {ours.peak_bytes / 1e6:.0f} MB at most, predicted "
+            f"{sum(ours.predicted.values()) / 1e6:.0f} MB; activations {ours.predicted['activations'] / 1e6:.0f} MB of it"
+        )
+    samples["recompute"] = {value: ours._asdict() for value, ours in runs.items()}
+    return {"recompute_memory": round(runs["true"].peak_bytes / runs["false"].peak_bytes, 3)}
+
+
 # -- steps
 
 
@@ -271,6 +299,24 @@ def steps(setup: Setup, turns: int, ways: Sequence[str], samples: dict[str, Any]
         worst = max(worst, over.median)
         figures[f"step_vs_torch_{way}"] = round(over.median, 3)
     return {"step_vs_torch_max": round(worst, 3), **figures}
+
+
+def llama(setup: Setup, turns: int, samples: dict[str, Any], say: Say) -> dict[str, float]:
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
+        both = [
+            weft_program(setup, Path(folder) / "run", ["tensor"]),
+            torch_program(setup, "tensor", Path(folder) / "said"),
+        ]
+        seconds = in_turns(both, setup.warmup + 1, turns, setup.turn_s)
+    samples["llama"] = dict(zip(("weft", "torch"), seconds, strict=True))
+    pairs = min(map(len, seconds))
+    ours, theirs = (Sample(each[:pairs]) for each in seconds)
+    over = ratio(ours, theirs)
+    say(
+        f"llama, tensor: Weft {ours.text(1e3, ' ms', 0)}, torch {theirs.text(1e3, ' ms', 0)}; "
+        f"Weft / torch {over.text(digits=3)}"
+    )
+    return {"llama_vs_torch": round(over.median, 3)}
 
 
 def small(setup: Setup, turns: int, samples: dict[str, Any], say: Say) -> dict[str, float]:

@@ -20,6 +20,11 @@ from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
     from weft.task import Task
+#: The options that wrap each block's forward pass, with their help texts.
+BLOCK_OPTIONS = {
+    "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
+    "compile": "Apply torch.compile to each block.",
+}
 
 
 Trials = Literal["auto", "always", "never"]
@@ -215,6 +220,12 @@ class Workload(Aspect[P_co]):
         """Whether the pattern, or the one nested in it, runs forward passes under bfloat16 autocast."""
         inner = getattr(self.pattern, "within", self.pattern)
         return getattr(inner, "autocast", "none") == "bf16"
+
+    @property
+    def block_options(self) -> list[str]:
+        """The ``BLOCK_OPTIONS`` that are turned on in the pattern, or in the one nested in it."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return [name for name in BLOCK_OPTIONS if getattr(inner, name, False)]
 
     def planned_microbatches(self, param_bytes: int, config: Config) -> int:
         """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""

@@ -217,6 +217,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     train_examples: int | None  # None for a stream without a length
     test_examples: int
     activation_bytes: int
+    recomputed_bytes: int = 0  # with recompute, the activations of the largest block for a local batch
     sums: dict[str, tuple[int, ...]]  # the shapes of the sums that Task.evaluate returns, by name
     metric_goals: dict[str, str] = {}  # "min", "max" or "" (unknown) for each metric
     schedule_metric: str = ""  # the validation metric that the task's scheduler monitors, if any

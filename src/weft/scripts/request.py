@@ -47,6 +47,8 @@ IN_THE_LOOP = {
     "accumulate": "call backward several times before optimizer.step()",
     "clip_norm": "call torch.nn.utils.clip_grad_norm_ before optimizer.step()",
     "autocast": "compute the loss under torch.autocast",
+    "recompute": "call the blocks through torch.utils.checkpoint",
+    "compile": "call torch.compile",
 }
 WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it with `weft run`"
 

@@ -64,6 +64,13 @@ def test_spaces_that_are_none(name: str, values: Any, cause: str) -> None:
         space_of(**{name: values})
 
 
+@pytest.mark.parametrize(
+    ("name", "owner"), [("compile", "task"), ("pattern.compile", "pattern"), ("recompute", "pattern")]
+)
+def test_option_of_the_task_wins_over_a_block_option(name: str, owner: str) -> None:
+    assert with_owner(parse_dimension(name, "true,false"), {"compile": "bool"}, ["allreduce"]).owner == owner
+
+
 def test_values_are_of_the_type_of_their_option() -> None:
     lr, width, widths, outer = space_of(lr="0..1", width="1e1..1e2:log", widths="[64,32],[8]", **{"outer.lr": (0, 1)})
     assert [each.integer for each in (lr, width, outer)] == [False, True, False]

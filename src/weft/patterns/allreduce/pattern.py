@@ -17,6 +17,7 @@ from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets
 from weft.patterns.aspects import (
+    BLOCK_OPTIONS,
     HELD_BACK,
     Capabilities,
     CostModel,
@@ -81,6 +82,8 @@ class AllReduce(Pattern):
         combine: Robust aggregation rule that replaces the mean, to tolerate Byzantine workers.
         shared_step: Whether workers on one host keep the parameters in shared memory and each update one slice.
         overlap: Whether gradients are sent in buckets during the backward pass.
+        recompute: Whether to apply activation checkpointing to each block, which uses less memory and more time.
+        compile: Whether to apply ``torch.compile`` to each block.
 
     Raises:
         ConfigError: If an option is invalid, or if ``compress`` is used with a robust ``combine``.
@@ -135,6 +138,8 @@ class AllReduce(Pattern):
         "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
         "several hosts or on GPUs.",
     )
+    recompute: bool = option_field(False, BLOCK_OPTIONS["recompute"])
+    compile: bool = option_field(False, BLOCK_OPTIONS["compile"])
 
     def __post_init__(self) -> None:
         if self.compress not in (NONE, AUTO):
@@ -383,7 +388,7 @@ class AllReduceCosts(CostModel[AllReduce]):
                 "parameters": facts.param_bytes - trained + trained // parts,
                 "gradients": copies * trained,
                 "optimizer": facts.optimizer.state_bytes // parts,
-                "activations": facts.activation_bytes // pattern.accumulate,
+                "activations": (facts.activation_bytes + facts.recomputed_bytes) // pattern.accumulate,
                 "buffers": sum(b.nbytes for b in facts.buffers),
             }
             | ({"each worker's gradient": 3 * workers * trained} if pattern.combine.robust and workers > 1 else {})

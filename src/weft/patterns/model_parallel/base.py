@@ -21,6 +21,7 @@ from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
+    BLOCK_OPTIONS,
     HELD_BACK,
     Capabilities,
     CostModel,
@@ -77,6 +78,8 @@ class SplitPattern(Pattern):
     autocast: Literal["none", "bf16"] = field(
         default="none", kw_only=True, metadata={"doc": "Use bfloat16 autocast for the forward pass."}
     )
+    recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
+    compile: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["compile"]})
 
     def __post_init__(self) -> None:
         self._at_least_one("accumulate", "no accumulation")
@@ -274,6 +277,7 @@ class SplitPlacement(Placement[SplitPattern]):
         return (
             f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
             f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "
+            f"{'whole backward passes, ' if self.pattern.workload.block_options else ''}"
             f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 

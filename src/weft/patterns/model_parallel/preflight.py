@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -30,9 +31,12 @@ from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_te
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.block_forward import BlockForward
 from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision
+
+COMPILE_DEADLINE_S = 600
 
 model_builder = SplitModelBuilder
 
@@ -74,18 +78,31 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
         sizes = facts
-        if pattern.workload.uses_autocast and tried.microbatch == share:
-            # The number of micro-batches affects the result, so it does not depend on the precision.
-            with full_precision(), abridgement.saved_bytes() as saved:
+        if (pattern.workload.uses_autocast or pattern.recompute) and tried.microbatch == share:
+            # The number of micro-batches affects the result, so it does not depend on these options.
+            with (
+                full_precision(),
+                patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())),
+                abridgement.saved_bytes() as saved,
+            ):
                 task.loss(model, batch(share))
             sizes = replace(facts, activation_bytes=saved.total)
         wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
         microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
+        options = pattern.workload.block_options
+        split = chunks == 1 and not options
         known = learn_stages(
-            task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
+            task, model, batch, held_out, examples, microbatches, parted=parted, split=split, beside=tried.beside
         )
+        if options:
+            known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")
+        if pattern.compile and config.deadline_s < COMPILE_DEADLINE_S:
+            facts.warnings.append(
+                f"With compile=true, the first step may exceed the timeout of {config.deadline_s:g} s, because each "
+                f"stage waits while the others compile. Use --deadline {COMPILE_DEADLINE_S}."
+            )
         known = replace(known, is_by_size=config.grain_bytes > 0 and not pattern.pipelined.microbatches)
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
     return replace(facts, **learned)

@@ -25,6 +25,7 @@ from weft.patterns.facts import BufferFact, Facts, FederatedFacts, OptimizerFact
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_state import batch_state_warning
+from weft.patterns.preflight.block_options import prepare_blocks, recomputed_bytes
 from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
 from weft.patterns.preflight.data import Data, drop_small_clients, load_data, probe_source
 from weft.patterns.preflight.data_samples import samples_of
@@ -132,12 +133,15 @@ def collect_facts(
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
-    if pattern.capabilities.splits_model:
+    block_options = pattern.workload.block_options
+    if pattern.capabilities.splits_model or block_options:
         check_not_compiled(model, name)
     before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
     learn_before_step = pattern_hook(pattern, "learn_before_step")
     if learn_before_step:
         before_step |= learn_before_step(pattern, task, model, casting, config)
+    if block_options:
+        prepare_blocks(task, model, block_options, target)
     autocast = pattern.workload.uses_autocast
     if autocast:
         # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
@@ -180,6 +184,7 @@ def collect_facts(
             if not (microbatch == 1 < local_batch and SINGLE_EXAMPLE_ERROR in str(error)):
                 raise
             microbatch = 2  # workers enlarge their micro-batches for BatchNorm too
+    recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
     test_batches = BatchLoader(data.test, task, device, casting)
     validation_batch = test_batches(np.arange(min(data.num_test, 2)))
     evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
@@ -250,6 +255,7 @@ def collect_facts(
         least_examples=min_batch,
         samples=samples,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
+        recomputed_bytes=recomputed * local_batch // microbatch,
         unsaved=step.unsaved,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,

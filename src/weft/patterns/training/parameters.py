@@ -141,19 +141,15 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
 
 
 def check_not_compiled(model: nn.Module, who: str) -> None:
-    """Raise Incompatible if a model that the pattern must split was compiled by torch.jit or torch.compile."""
-    if scripted := next(
-        (n or "the model" for n, m in model.named_modules() if isinstance(m, torch.jit.ScriptModule)), ""
-    ):
-        raise Incompatible(
-            f"{who}.model returns a model compiled by torch.jit ({scripted!r}), which this pattern cannot split. "
-            "Return the model without torch.jit.script or trace, or use --pattern allreduce."
-        )
-    if compiled := next((m for m in model.modules() if hasattr(m, "_orig_mod")), None):
-        raise Incompatible(
-            f"{who}.model returns a model compiled by torch.compile ({type(compiled._orig_mod).__name__}), which this "
-            "pattern cannot split. Return it uncompiled, or use --pattern allreduce."
-        )
+    """Raise Incompatible if a model whose blocks must be split or wrapped was compiled by the task."""
+    for name, module in model.named_modules():
+        is_scripted = isinstance(module, torch.jit.ScriptModule)
+        if is_scripted or hasattr(module, "_orig_mod"):
+            raise Incompatible(
+                f"{who}.model returns a model compiled by {'torch.jit' if is_scripted else 'torch.compile'} "
+                f"({name or 'the model'!r}), which Weft cannot split, recompute or compile by block. Return it "
+                "uncompiled and use -o compile=true, or use --pattern allreduce without recompute and compile."
+            )
 
 
 @contextmanager

@@ -27,6 +27,7 @@ from weft.patterns.training.attributes.extra_state import place_extra_state
 from weft.patterns.training.attributes.saved_attributes import SavedAttributes
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import BatchLoader, check_loss
+from weft.patterns.training.block_forward import wrap_blocks
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
 from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, report_once, weighted_batch
@@ -85,6 +86,7 @@ class Replica(WorkerModel):
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
         self.set_model(self._make_model(), type(task).__name__)
+        wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
         place_modules(task, self.model, ctx.device)
         self.parameters = ParameterWatcher(self.model, self.params, type(task).__name__)
         self.optimizer = self._make_optimizer()

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from weft.errors import ConfigError, UnknownName
+from weft.patterns.aspects import BLOCK_OPTIONS
 from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe, parse_literal, split_items
 from weft.utils.safe_text import hide_option
@@ -168,7 +169,8 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
         others = [each for each, options in by_pattern.items() if name in options]
         hint = f"It is an option of {', '.join(others)}. Use --pattern {others[0]}." if others else ""
         raise UnknownName.of("setting to search:", name, [*of_task, *of_patterns, *OF_RUN], hint)
-    if len(owners) > 1:
+    # Tasks had options with these names before the patterns did, so the task's own option wins.
+    if len(owners) > 1 and name not in BLOCK_OPTIONS:
         ways = " or ".join(f"{owner}.{name}" for owner in owners)
         raise ConfigError(
             f"--space {name} is ambiguous, because the {' and the '.join(owners)} have a setting with this name. "

@@ -24,6 +24,7 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
     trained = split.held_bytes(trainable(params))
     whole = sum(p.nbytes for p in trainable(facts.params))
     activations = activation_bytes(facts, layout.tensor) if chosen is None else chosen.activation_bytes[place]
+    activations += facts.recomputed_bytes / (facts.pipeline.microbatches if facts.pipeline else 1)
     temporaries = _added_gradients(split, place)
     if facts.device == "cpu" and layout.sharded * layout.tensor > 1:
         temporaries += min(OVERHEAD_BYTES, facts.param_bytes // 4 - whole // 8)  # frozen models measure higher

@@ -1,0 +1,114 @@
+"""The options ``recompute`` and ``compile``, which wrap the ``forward`` method of each block.
+
+The modules stay in place, so parameter names do not change. A block's own hooks, such as FSDP's, run once and eagerly.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+from torch.utils.checkpoint import checkpoint
+
+from weft.patterns.training.attributes.attribute_state import PLAIN
+from weft.patterns.training.blocks import find_blocks
+from weft.task import Task
+
+
+def wrap_blocks(task: Task, model: nn.Module, options: list[str]) -> None:
+    """Apply ``options``, which are those of ``Workload.block_options``, to each block of ``model``."""
+    if not options:
+        return
+    blocks = find_blocks(task, model, disjoint=False)
+    compiled = None
+    if "compile" in options:
+        # Blocks share their graphs if they can. One that reads its own index, as for a key-value cache, cannot.
+        compiled = torch.compile(call, recompile_limit=8 * len(blocks))
+        torch._dynamo.config.accumulated_recompile_limit += 8 * len(blocks)
+        torch._inductor.config.fallback_random = True  # dropout samples the same masks as without compilation
+        # A recomputation must use the graph of its forward pass, even if a more general one was compiled since.
+        torch._C._dynamo.eval_frame._set_lru_cache(False)
+    for block in blocks.values():
+        block.forward = BlockForward(block, "recompute" in options, compiled)
+
+
+def call(forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return forward(*args, **kwargs)
+
+
+class BlockForward:
+    """The forward pass of a block. It is not a closure, so that a deep copy of the model calls its own blocks."""
+
+    def __init__(self, block: nn.Module, recomputes: bool, compiled: Any) -> None:
+        self.block = block
+        self.__wrapped__ = block.forward  # libraries inspect its signature
+        self.recomputes = recomputes
+        self.compiled = compiled
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        forward = self.__wrapped__
+        if not torch.is_grad_enabled():  # an evaluation's shapes and modes would each be compiled again
+            return forward(*args, **kwargs)
+        # The stance is read here, because it may have changed by the time of the recomputation.
+        if self.compiled and torch._dynamo.eval_frame._stance.stance != "force_eager":
+            forward = partial(self.compiled, forward)
+        if not self.recomputes:
+            return forward(*args, **kwargs)
+        # checkpoint saves the generator states of these tensors' devices, and detects in-place writes to them.
+        tensors = filter(torch.is_tensor, tree_leaves((args, kwargs)))
+        return self.checkpoint(repeatable(self.block, forward, args, kwargs), *tensors)
+
+    checkpoint = staticmethod(partial(checkpoint, use_reentrant=False))  # the preflight replaces it to measure blocks
+
+
+def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callable[..., Any]:
+    """Return a function that calls ``forward``, and has side effects only the first time.
+
+    Later calls work on copies of the arguments, buffers and plain attributes as they are now. A key-value cache is
+    therefore extended once, and running statistics are updated once.
+    """
+    first = [partial(forward, *args, **kwargs)]
+    copies: dict[int, Any] = {}
+    arguments = copy_objects((args, kwargs), copies)
+    states = {}
+    for module in block.modules():
+        state = {key: value for key, value in vars(module).items() if isinstance(value, PLAIN)}
+        states[module] = cloned(state | {"_buffers": module._buffers})
+    # The copies keep tensors alive, such as cached keys. The memory plan counts them through saved-tensor hooks.
+    for tensor in filter(torch.is_tensor, tree_leaves([states, *map(vars, copies.values())])):
+        torch._C._autograd._make_saved_tensor(tensor, is_output=False)
+
+    def run(*_: Tensor) -> Any:
+        if first:
+            return first.pop()()
+        with ExitStack() as stack:
+            for module, state in states.items():
+                stack.enter_context(patch.dict(vars(module), cloned(state)))
+            args, kwargs = copy_objects(arguments, {})
+            return forward(*args, **kwargs)
+
+    return run
+
+
+cloned = partial(tree_map_only, Tensor, torch.clone)
+
+
+def copy_objects(tree: Any, copies: dict[int, Any]) -> Any:
+    """Return a deep copy that shares tensors, modules and functions. ``copies`` collects the copied objects by ID."""
+
+    def copy_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, Tensor) or callable(leaf) or not hasattr(leaf, "__dict__"):
+            return leaf
+        if id(leaf) not in copies:
+            twin = copies[id(leaf)] = copy.copy(leaf)
+            vars(twin).update(tree_map(copy_leaf, vars(leaf)))
+        return copies[id(leaf)]
+
+    return tree_map(copy_leaf, tree)
