@@ -137,6 +137,14 @@ def model_calls(run: Run) -> int:
     return sum(each["kind"] == "model" for each in run.records)
 
 
+def block_calls(run: Run) -> int:
+    return sum(each["kind"] == "call" for each in run.records)
+
+
+def has_compiled_block(run: Run) -> bool:
+    return any(run.recorded("call", "is_compiled"))
+
+
 def processes(run: Run) -> int:
     return len(run.recorded("forward", "pid"))
 
@@ -250,6 +258,9 @@ def step_cases(pattern: str, given: str = "", prefix: str = "") -> Iterator[Case
     yield case(pattern, f"{prefix}autocast=bf16", in_bfloat16, given)
     if pattern != "pipeline":
         yield case(pattern, f"{prefix}accumulate=2", shrinks(largest_forward), given)
+    if pattern not in ("ps", "gossip"):
+        yield case(pattern, f"{prefix}recompute=true", grows(block_calls), given)
+        yield case(pattern, f"{prefix}compile=true", becomes(has_compiled_block), given)
 
 
 def combine_cases(pattern: str, given: str = "") -> Iterator[Case]:

@@ -40,6 +40,7 @@ class Block(nn.Module):
         self.down = nn.Linear(width, 32)
 
     def forward(self, x: Tensor) -> Tensor:
+        record(self.log, kind="call", is_compiled=torch.compiler.is_compiling())
         hidden = self.up(x)
         output = x + self.down(torch.tanh(hidden))
         if self.training and output.requires_grad:
@@ -82,6 +83,7 @@ class Probed(Regression):
         self.log = ""
 
     def model(self) -> nn.Module:
+        torch.compiler.set_default_backend("eager")  # Inductor is slow
         return Net(self.log, self.width)
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:

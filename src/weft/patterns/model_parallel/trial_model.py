@@ -35,7 +35,7 @@ from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.attributes.object_parts import hooks_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.blocks import find_blocks, with_own_parameters
-from weft.patterns.training.parameters import hooked_parameter
+from weft.patterns.training.parameters import check_not_compiled, hooked_parameter
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
@@ -79,6 +79,7 @@ class SplitModelBuilder(ModelBuilder):
             return task.model()
 
     def shrink(self, task: Task, model: nn.Module) -> None:
+        check_not_compiled(model, type(task).__name__, in_place=self.layout.pipeline > 1)
         if self._deferred is not None:
             self._deferred.check_source(model)
             if hooked_parameter(model):  # materializing would drop the hook

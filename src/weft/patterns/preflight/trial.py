@@ -133,14 +133,13 @@ def collect_facts(
     model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
     abridgement = Abridgement.of(model)
     about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
-    block_options = pattern.workload.block_options
-    if pattern.capabilities.splits_model or block_options:
-        check_not_compiled(model, name)
     before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
     learn_before_step = pattern_hook(pattern, "learn_before_step")
     if learn_before_step:
         before_step |= learn_before_step(pattern, task, model, casting, config)
+    block_options = pattern.workload.block_options
     if block_options:
+        check_not_compiled(model, name, in_place=True)
         prepare_blocks(task, model, block_options, target)
     autocast = pattern.workload.uses_autocast
     if autocast:

@@ -140,11 +140,14 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
     )
 
 
-def check_not_compiled(model: nn.Module, who: str) -> None:
-    """Raise Incompatible if a model whose blocks must be split or wrapped was compiled by the task."""
+def check_not_compiled(model: nn.Module, who: str, in_place: bool) -> None:
+    """Raise Incompatible if a model whose blocks must be split or wrapped was compiled by the task.
+
+    ``in_place`` also rejects ``Module.compile``, which leaves the model's structure intact.
+    """
     for name, module in model.named_modules():
         is_scripted = isinstance(module, torch.jit.ScriptModule)
-        if is_scripted or hasattr(module, "_orig_mod"):
+        if is_scripted or hasattr(module, "_orig_mod") or (in_place and module._compiled_call_impl):
             raise Incompatible(
                 f"{who}.model returns a model compiled by {'torch.jit' if is_scripted else 'torch.compile'} "
                 f"({name or 'the model'!r}), which Weft cannot split, recompute or compile by block. Return it "

@@ -19,7 +19,7 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.device_mesh import PIPELINE, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
@@ -31,6 +31,7 @@ from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards,
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
 from weft.patterns.model_parallel.simulated_peers import one_line
+from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.blocks import find_blocks
@@ -112,6 +113,8 @@ class SplitReplica(Replica):
             resumes=ctx.resume is not None,
         )
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
+        if tensor is not None:
+            self.cleanup.enter_context(accepting_unused_outputs(mesh[TENSOR]))
         blocks = {}
         if self.layout.sharded > 1 and not ctx.facts.sharding.is_small:
             blocks = find_blocks(self.task, model)
