@@ -160,6 +160,11 @@ def test_is_rejected_before_training(make_model, pattern, words):
         prepare(Of(make_model), pattern, workers=2)
 
 
+def test_time_chunks_are_not_compiled():
+    with pytest.raises(ConfigError, match="chunks=2"):
+        weft.Pipeline(chunks=2, compile=True)
+
+
 def test_a_missing_compiler_is_reported_before_training():
     with torch._inductor.config.patch({"cpp.cxx": ("missing-compiler",)}), pytest.raises(ConfigError, match="CXX"):
         prepare(Regression(), weft.AllReduce(compile=True), workers=2)

@@ -84,6 +84,11 @@ class SplitPattern(Pattern):
     def __post_init__(self) -> None:
         self._at_least_one("accumulate", "no accumulation")
         check_clip_norm(self.clip_norm)
+        if self.compile and self.pipelined.chunks > 1:
+            raise ConfigError(
+                f"compile=true cannot be used with chunks={self.pipelined.chunks}, because torch.compile skips "
+                "recurrent layers and unrolls loops over time. Remove one of the two options."
+            )
 
     def _at_least_one(self, option: str, one_is: str) -> None:
         if (value := getattr(self, option)) < 1:
