@@ -30,11 +30,11 @@ def wrap_blocks(task: Task, model: nn.Module, options: list[str]) -> None:
     compiled = None
     if "compile" in options:
         # Blocks share their graphs if they can. One that reads its own index, as for a key-value cache, cannot.
-        compiled = torch.compile(call, recompile_limit=8 * len(blocks))
+        compiled = torch.compile(call, recompile_limit=8 * len(blocks))  # type: ignore[call-overload]
         torch._dynamo.config.accumulated_recompile_limit += 8 * len(blocks)
         torch._inductor.config.fallback_random = True  # dropout samples the same masks as without compilation
         # A recomputation must use the graph of its forward pass, even if a more general one was compiled since.
-        torch._C._dynamo.eval_frame._set_lru_cache(False)
+        torch._C._dynamo.eval_frame._set_lru_cache(False)  # type: ignore[attr-defined]
     for block in blocks.values():
         block.forward = BlockForward(block, "recompute" in options, compiled)
 
