@@ -148,10 +148,12 @@ def check_not_compiled(model: nn.Module, who: str, in_place: bool) -> None:
     for name, module in model.named_modules():
         is_scripted = isinstance(module, torch.jit.ScriptModule)
         if is_scripted or hasattr(module, "_orig_mod") or (in_place and module._compiled_call_impl):
+            compiler = "torch.jit" if is_scripted else "torch.compile"
+            call = "torch.jit.script or trace" if is_scripted else "compiling it"
             raise Incompatible(
-                f"{who}.model returns a model compiled by {'torch.jit' if is_scripted else 'torch.compile'} "
-                f"({name or 'the model'!r}), which Weft cannot split, recompute or compile by block. Return it "
-                "uncompiled and use -o compile=true, or use --pattern allreduce without recompute and compile."
+                f"{who}.model returns a model compiled by {compiler} ({name or 'the model'!r}), which Weft cannot "
+                f"split, recompute or compile by block. Return the model without {call} and use -o compile=true, or "
+                "use --pattern allreduce without recompute and compile."
             )
 
 
