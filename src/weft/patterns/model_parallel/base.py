@@ -21,6 +21,7 @@ from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
+    BLOCK_OPTIONS,
     HELD_BACK,
     Capabilities,
     CostModel,
@@ -77,10 +78,17 @@ class SplitPattern(Pattern):
     autocast: Literal["none", "bf16"] = field(
         default="none", kw_only=True, metadata={"doc": "Use bfloat16 autocast for the forward pass."}
     )
+    recompute: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["recompute"]})
+    compile: bool = field(default=False, kw_only=True, metadata={"doc": BLOCK_OPTIONS["compile"]})
 
     def __post_init__(self) -> None:
         self._at_least_one("accumulate", "no accumulation")
         check_clip_norm(self.clip_norm)
+        if self.compile and self.pipelined.chunks > 1:
+            raise ConfigError(
+                f"compile=true cannot be used with chunks={self.pipelined.chunks}, because torch.compile skips "
+                "recurrent layers and unrolls loops over time. Remove one of the two options."
+            )
 
     def _at_least_one(self, option: str, one_is: str) -> None:
         if (value := getattr(self, option)) < 1:
@@ -274,6 +282,7 @@ class SplitPlacement(Placement[SplitPattern]):
         return (
             f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, "
             f"{pipeline.microbatches} micro-batches{' by size' if pipeline.is_by_size else ''}, "
+            f"{'whole backward passes, ' if self.pattern.workload.block_options else ''}"
             f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from weft.errors import Incompatible, TaskError
-from weft.patterns.facts import Facts, TensorFacts
+from weft.patterns.facts import Facts, PipelineFacts, TensorFacts, summarize_names
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.blocks import find_blocks, is_gathered_at_once
+from weft.patterns.model_parallel.blocks import is_gathered_at_once
 from weft.patterns.model_parallel.gather_precision import with_bf16_gathers
 from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
@@ -23,7 +24,7 @@ from weft.patterns.model_parallel.parameter_checks import (
 )
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
-from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
+from weft.patterns.model_parallel.pipeline.stage_runner import kind_of, min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
@@ -31,9 +32,13 @@ from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_te
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.block_forward import BlockForward
+from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.evaluation import first_evaluation
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision
+
+COMPILE_DEADLINE_S = 600
 
 model_builder = SplitModelBuilder
 
@@ -79,30 +84,7 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
         by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None
         learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
     if layout.pipeline > 1:
-        sizes = facts
-        if pattern.workload.uses_autocast and tried.microbatch == share:
-            # The number of micro-batches affects the result, so it does not depend on the precision.
-            with full_precision(), abridgement.saved_bytes() as saved:
-                task.loss(model, batch(share))
-            sizes = replace(facts, activation_bytes=saved.total)
-        wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
-        microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
-        examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
-        # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
-        known = learn_stages(
-            task,
-            model,
-            batch(examples),
-            held_out,
-            workers=layout.pipeline,
-            written=[buffer.name for buffer in facts.running],
-            tensor=learned.get("tensor"),
-            split=chunks == 1,
-            beside=tried.beside,
-        )
-        is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
-        known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
-        learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
+        learned["pipeline"] = plan_pipeline(pattern, tried, facts, share, learned.get("tensor"))
     return replace(facts, **learned)
 
 
@@ -126,3 +108,55 @@ def plan_tensor_parallelism(
         compute_s=ratio * plan.compute_s,
         activation_bytes=round(ratio * plan.activation_bytes),
     )
+
+
+def plan_pipeline(
+    pattern: SplitPattern, tried: TriedTask, facts: Facts, share: int, tensor: TensorFacts | None
+) -> PipelineFacts:
+    """Divide a local batch of ``share`` examples into micro-batches, and profile the possible stages on one."""
+    task = tried.task
+    model = tried.model
+    config = tried.config
+    layout = pattern.layout(config.workers)
+    sizes = facts
+    if (pattern.workload.uses_autocast or pattern.recompute) and tried.microbatch == share:
+        # The number of micro-batches affects the result, so it does not depend on these options.
+        with (
+            full_precision(),
+            patch.object(BlockForward, "checkpoint", staticmethod(lambda run, *_: run())),
+            Abridgement.of(model).saved_bytes() as saved,
+        ):
+            task.loss(model, tried.batch(share))
+        sizes = replace(facts, activation_bytes=saved.total)
+    wanted = worthwhile_microbatches(sizes, config, layout, pattern.pipelined.chunks)
+    microbatches = num_microbatches(pattern.pipelined, wanted, share, min_microbatch_size(model))
+    examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
+    # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
+    options = pattern.workload.block_options
+    known = learn_stages(
+        task,
+        model,
+        tried.batch(examples),
+        tried.held_out,
+        workers=layout.pipeline,
+        written=[buffer.name for buffer in facts.running],
+        tensor=tensor,
+        split=chunks == 1 and not options,
+        beside=tried.beside,
+    )
+    is_by_size = config.grain_bytes > 0 and not pattern.pipelined.microbatches
+    known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
+    if options:
+        known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")
+    if pattern.compile and config.deadline_s < COMPILE_DEADLINE_S:
+        facts.warnings.append(
+            f"With compile=true, the first step may exceed the timeout of {config.deadline_s:g} s, because each "
+            f"stage waits while the others compile. Use --deadline {COMPILE_DEADLINE_S}."
+        )
+    eager = [item.name for item in known.items if kind_of(item.name) in known.flow.opened]
+    if pattern.compile and eager:
+        facts.warnings.append(
+            f"compile=true does not apply to {summarize_names(eager)}, because a pipeline must follow the tensors "
+            "that leave these blocks through hooks or attributes. To compile them, use --pattern sharded."
+        )
+    return learn_chunks(task, model, tried.batch(examples), known, chunks)

@@ -11,12 +11,12 @@ from torch import nn
 
 from weft.errors import Incompatible
 from weft.patterns.facts import PipelineFacts, TensorFacts
-from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun
 from weft.patterns.model_parallel.pipeline.stage_profiler import profile
 from weft.patterns.model_parallel.pipeline.stage_runner import OutOfOrder, StagedModel
 from weft.patterns.preflight.abridgement import Abridgement
+from weft.patterns.training.blocks import find_blocks
 from weft.task import Task
 
 
