@@ -75,3 +75,11 @@ def test_the_split_model_equals_plain_pytorch(tmp_path, arch, pattern):
         sums = task.evaluate(model, task.collate(task.data()[1]))
     metrics = {name: total.item() / count for name, (total, count) in sums.items()}
     assert {"loss": result.loss, **result.metrics} == pytest.approx(metrics, rel=1e-4)
+
+
+def test_the_fast_path_of_the_encoder_does_not_fail_under_autocast(tmp_path):
+    plain, mixed = (
+        weft.run(Zoo("nn_encoder"), weft.Sharded(autocast=autocast), workers=2, run_dir=tmp_path / autocast)
+        for autocast in ("none", "bf16")
+    )
+    assert mixed.loss == pytest.approx(plain.loss, rel=0.05)

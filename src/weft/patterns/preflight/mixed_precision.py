@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from weft.patterns.training.precision import is_full_precision
+from weft.patterns.training.precision import bf16_autocast, is_full_precision
 from weft.task import Task
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
@@ -31,7 +31,7 @@ def autocasting(task: Task, device: torch.device, only_if_needed: bool) -> Itera
             if only_if_needed or is_full_precision():
                 with suppress(Exception):
                     return method(*args, **kwargs)
-            with torch.autocast(device.type, torch.bfloat16):
+            with bf16_autocast(device):
                 return method(*args, **kwargs)
 
         return call

@@ -71,3 +71,12 @@ def without_compilation() -> Iterator[None]:
     """Run compiled code eagerly. A check's batch sizes and modes would each compile it again, up to torch's limit."""
     with torch.compiler.set_stance("force_eager"):
         yield
+
+
+@contextlib.contextmanager
+def bf16_autocast(device: torch.device) -> Iterator[None]:
+    """Apply autocast. The fast path of ``nn.TransformerEncoder`` fails under it on CPUs, and any mode disables that."""
+    may_take_fast_path = device.type == "cpu" and not torch.is_grad_enabled()
+    mode = torch.overrides.BaseTorchFunctionMode() if may_take_fast_path else contextlib.nullcontext()
+    with torch.autocast(device.type, torch.bfloat16), mode:
+        yield

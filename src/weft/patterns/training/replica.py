@@ -41,6 +41,7 @@ from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ParameterWatcher
 from weft.patterns.training.pictures import emit_picture
+from weft.patterns.training.precision import bf16_autocast
 from weft.patterns.training.rng_state import (
     host_rng_state,
     optimizer_step_rng,
@@ -293,7 +294,7 @@ class Replica(WorkerModel):
             self.feed.cut(decision.shares)
 
     def precision(self) -> contextlib.AbstractContextManager[Any]:
-        return torch.autocast(self.ctx.device.type, torch.bfloat16) if self.autocast else NULL_CONTEXT
+        return bf16_autocast(self.ctx.device) if self.autocast else NULL_CONTEXT
 
     # -- evaluation, state ---------------------------------------------------------------------------------------
 
