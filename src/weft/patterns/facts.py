@@ -50,7 +50,8 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     See model_parallel/tensor/partition_plan.py.
     """
 
-    styles: dict[str, str]  # by module: column, row, embedding, head
+    styles: dict[str, str]  # by module: column, row, embedding, head, unpaired
+    dims: dict[str, dict[str, int]] = {}  # by module: the sharded dimension of each weight, by its path in the module
     parameters: list[str]  # the sharded parameters
     within: list[str] = []  # unsharded parameters whose gradients are sharded or still need to be summed
     exchanged: int  # bytes all-reduced in forward and backward, per local batch
@@ -60,7 +61,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     degree: int = 1  # the number of workers in the dry run
     compute_s: float = 0.0  # one worker's forward and backward time per local batch; 0 if not measured
     activation_bytes: int  # per worker and local batch
-    left: dict[str, str] = {}  # large modules that stay unsharded, with the reason
+    left: dict[str, str] = {}  # weights that stay unsharded, with the reason
     parted: list[str] = []  # blocks with a sharded output, after which a pipeline cannot be split
     spread: list[str] = []  # row-parallel modules whose output is sharded along the sequence dimension (-2)
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
@@ -76,6 +77,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
             "row": "Row-parallel",
             "embedding": "Embeddings split by rows",
             "head": "Head split by classes",
+            "unpaired": "Split unpaired, with full activations and up to two collectives per weight",
         }
         result = [f"{words[style]}: {summarize_names(names)}." for style, names in by_style.items()]
         if self.spread:
@@ -83,12 +85,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
                 f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, "
                 f"gathered again after {summarize_names(self.joined)}."
             )
-        reasons: dict[str, list[str]] = {}
-        for name, why in self.left.items():
-            reasons.setdefault(why, []).append(name)
-        return result + [
-            f"Replicated on every worker: {summarize_names(names)} ({why})." for why, names in reasons.items()
-        ]
+        return result
 
 
 class ItemFact(msgspec.Struct, frozen=True, kw_only=True):

@@ -249,6 +249,9 @@ class SplitResolver(OptionResolver[SplitPattern]):
         how = "auto" if self.pattern.pipelined.schedule == AUTO else "requested"
         return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
 
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        return plan_notes.warnings(self.pattern.split(facts, config.workers))
+
     @property
     def clips_gradients(self) -> bool:
         return self.pattern.clip_norm is not None

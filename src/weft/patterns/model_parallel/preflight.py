@@ -68,7 +68,7 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
                 f"{type(task).__name__}'s model has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
-        by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None
+        by_sequence = SequenceParallelRequest(list(blocks), ends) if pattern.sequence_parallel else None
         learned["tensor"] = plan_tensor_parallelism(tried, share, layout.tensor, by_sequence)
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
@@ -96,7 +96,7 @@ def plan_tensor_parallelism(
     """Find the tensor-parallel plan on a micro-batch, and scale its costs to a local batch of ``share`` examples."""
     examples = min(share, max(2, tried.microbatch))  # DTensor treats a dimension of size 1 specially
     batch = tried.batch(examples)
-    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence)
+    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.held_out)
     if examples == share:
         return plan
     ratio = share / examples

@@ -127,8 +127,8 @@ def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> Te
     model, (train, _) = task.model(), task.data()
     batch = BatchLoader(train, task, torch.device("cpu"), Casting())(np.arange(examples))
     blocks = list(find_blocks(task, model))
-    asked = SequenceParallelRequest(blocks, blocks[-1:], batch) if by_sequence else None
-    return learn(task, model, batch, DEGREE, asked)
+    asked = SequenceParallelRequest(blocks, blocks[-1:]) if by_sequence else None
+    return learn(task, model, batch, DEGREE, asked, batch)
 
 
 @pytest.mark.full

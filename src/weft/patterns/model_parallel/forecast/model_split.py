@@ -81,12 +81,21 @@ class ModelSplit:
             total += p.nbytes / self.layout.sharded / (self.layout.tensor if p.name in cut else 1)
         return int(total)
 
+    @property
+    def held_share(self) -> float:
+        """The fraction of the model's parameter bytes that the fullest worker holds."""
+        return max(map(self.held_bytes, self.params_by_pipeline_rank)) / sum(p.nbytes for p in self.facts.params)
+
+    @cached_property
+    def _tensor_dims(self) -> dict[str, int]:
+        dims = self.facts.tensor.dims if self.facts.tensor else {}
+        return {f"{module}.{path}".lstrip("."): dim for module in dims for path, dim in dims[module].items()}
+
     def held_part(self, p: ParamFact) -> ParamFact:
         """Return a copy of ``p`` with the shape and size of one worker's shard (the largest, if they differ)."""
         facts, layout, shape = self.facts, self.layout, list(p.shape)
         if facts.tensor and layout.tensor > 1 and p.name in facts.tensor.parameters:
-            by_row = facts.tensor.styles.get(p.name.rpartition(".")[0]) == "row"
-            dim = 1 if by_row and len(shape) > 1 else 0
+            dim = self._tensor_dims.get(p.name, 0)
             shape[dim] = -(-shape[dim] // layout.tensor)
         if layout.sharded > 1 and shape:
             shape[0] = -(-shape[0] // layout.sharded)

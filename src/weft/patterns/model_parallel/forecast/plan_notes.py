@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from weft.codecs.selection import format_time
+from weft.codecs.selection import format_size, format_time
 from weft.codecs.spec import NONE, is_compressed
 from weft.patterns.facts import summarize_names
 from weft.patterns.model_parallel.device_mesh import TENSOR
@@ -14,6 +15,8 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 
 LARGE_BYTES = 64 << 10  # deferred initialization creates smaller tensors immediately
+MAX_USEFUL_SHARE = 0.85  # a run warns if one worker holds more of the parameters
+NUM_LISTED = 3  # how many kinds of unsplit parameters the plan lists
 
 
 def notes(split: ModelSplit) -> list[str]:
@@ -21,11 +24,39 @@ def notes(split: ModelSplit) -> list[str]:
         *_preflight(split),
         *_stages(split),
         *_tensor_parallelism(split),
+        *_held_parameters(split),
         *_gathered_blocks(split),
         *_initialization(split),
         *_compression(split),
         *_running_buffers(split),
     ]
+
+
+def warnings(split: ModelSplit) -> list[str]:
+    if split.layout.world == split.layout.data or split.held_share <= MAX_USEFUL_SHARE:
+        return []
+    return [
+        f"Splitting saves almost no memory, because one worker still holds {split.held_share:.0%} of the parameters. "
+        "Use --pattern sharded, which divides every parameter among the workers."
+    ]
+
+
+def _held_parameters(split: ModelSplit) -> Iterator[str]:
+    layout = split.layout
+    if layout.world == layout.data:
+        return
+    who = "The fullest worker" if layout.pipeline > 1 else "Each worker"
+    yield f"{who} holds {split.held_share:.0%} of the parameters."
+    tensor = split.facts.tensor
+    nbytes = Counter[tuple[str, str]]()
+    for p in split.facts.params:
+        if p.name in split.duplicated_params:
+            why = "stages on several workers use it"
+            if tensor and p.name not in tensor.parameters:
+                why = tensor.left.get(p.name, "splitting it would save too little")
+            nbytes[summarize_names([p.name]), why] += p.nbytes
+    for (name, why), size in nbytes.most_common(NUM_LISTED):
+        yield f"Replicated: {name} ({format_size(size)}), because {why}."
 
 
 def _preflight(split: ModelSplit) -> Iterator[str]:

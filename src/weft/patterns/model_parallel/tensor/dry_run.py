@@ -23,12 +23,18 @@ from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
-from weft.patterns.model_parallel.tensor.parallelize import columns_of, parallelize_model, tensor_parallel_context
+from weft.patterns.model_parallel.tensor.parallelize import (
+    columns_of,
+    parallelize_model,
+    replicate_parameters,
+    tensor_parallel_context,
+)
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.gpu_clock import synchronized_time
+from weft.patterns.training.replica import first_names
 from weft.task import Task
 
 REPEATS = 2  # number of timed steps
@@ -91,6 +97,7 @@ def dry_run(
         found = replace(
             asked,
             styles={name: asked.styles[abridgement.source(name)] for name in abridgement.extend(asked.styles)},
+            dims={name: asked.dims[abridgement.source(name)] for name in abridgement.extend(asked.dims)},
             left={name: asked.left[abridgement.source(name)] for name in abridgement.extend(asked.left)},
             parameters=abridgement.extend(trial.parameters),
             within=abridgement.extend(within),
@@ -101,6 +108,8 @@ def dry_run(
             compute_s=0.0,
             activation_bytes=activation_bytes,
         )
+        # From here on, the model is the same as on a worker.
+        replicate_parameters(trial.model, trial.model, within, first_names(trial.model), trial.mesh)
         if timed:
             step_s = min(trial.timed_step(batch) for _ in range(REPEATS))
             found = replace(found, compute_s=abridgement.time_ratio * step_s)
@@ -126,7 +135,8 @@ class TensorParallelTrial:
         self.facts = facts
         device = next(model.parameters()).device.type
         self._buffers = {n: b.clone() for n, b in self.model.named_buffers()}
-        parallelize_model(self.model, facts, init_device_mesh(device, (facts.degree,), mesh_dim_names=("tensor",)))
+        self.mesh = init_device_mesh(device, (facts.degree,), mesh_dim_names=("tensor",))
+        parallelize_model(self.model, facts, self.mesh)
         self.parameters = [
             n
             for n, p in self.model.named_parameters()

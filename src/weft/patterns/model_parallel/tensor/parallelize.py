@@ -8,29 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch.distributed.tensor import DTensor, Placement, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.experimental import implicit_replication
-from torch.distributed.tensor.parallel import (
-    ColwiseParallel,
-    ParallelStyle,
-    RowwiseParallel,
-    loss_parallel,
-    parallelize_module,
-)
+from torch.distributed.tensor.parallel import loss_parallel
 
 from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
-from weft.patterns.model_parallel.tensor.sequence_parallel import install_sequence_hooks
+from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, install_sequence_hooks
+from weft.patterns.model_parallel.tensor.sharded_ops import use_sharded_ops
 
 COLUMN: Final = "column"
 ROW: Final = "row"
 EMBEDDING: Final = "embedding"
 HEAD: Final = "head"
-KINDS: dict[str, type[nn.Module]] = {COLUMN: nn.Linear, ROW: nn.Linear, EMBEDDING: nn.Embedding, HEAD: nn.Linear}
+UNPAIRED: Final = "unpaired"
 
 
 def parallelize_model(
@@ -47,21 +44,65 @@ def parallelize_model(
     for module in model.modules():
         for name, p in module.named_parameters(recurse=False):
             places.setdefault(id(p), []).append((module, name))
-    shared = [each for each in places.values() if len(each) > 1]
-    modules = dict(model.named_modules())
+    hooks = LinearHooks(mesh)
     for name, style in facts.styles.items():
+        module = model.get_submodule(name)
         if before is not None:
-            before(modules[name])
-        for p in modules[name].parameters(recurse=False):
-            p.data = p.data.contiguous()  # PyTorch makes the shard contiguous, but would keep the DTensor's strides
-        buffers = dict(modules[name]._buffers)
-        parallelize_module(modules[name], mesh, style_of(style, name in facts.spread), src_data_rank=None)
-        modules[name]._buffers.update(buffers)  # PyTorch converts buffers to DTensors, which links cannot send
+            before(module)
+        placements: dict[str, Placement] = {path: Shard(dim) for path, dim in facts.dims[name].items()}
+        if style in (EMBEDDING, UNPAIRED):
+            use_sharded_ops(module, facts.dims[name])
+        else:
+            placements["bias"] = Replicate() if style == ROW else Shard(0)
+            module.register_forward_pre_hook(hooks.shard_input if style == ROW else hooks.replicate_input)
+            module.register_forward_hook(partial(hooks.place_output, style, name in facts.spread))
+        for path, p in list(module.named_parameters()):
+            if path in placements and not isinstance(p, DTensor):
+                # PyTorch makes the shard contiguous, but would keep the DTensor's strides.
+                shards = distribute_tensor(p.detach().contiguous(), mesh, [placements[path]], src_data_rank=None)
+                sharded = nn.Parameter(shards, p.requires_grad)
+                for owner, key in places[id(p)]:
+                    setattr(owner, key, sharded)
     if facts.spread:
-        install_sequence_hooks(model, columns_of(facts), facts.entered, facts.joined, mesh)
-    for (first, first_name), *others in shared:
-        for module, name in others:
-            setattr(module, name, getattr(first, first_name))
+        install_sequence_hooks(model, facts.entered, facts.joined, mesh)
+
+
+class LinearHooks:
+    """The hooks that convert the inputs and outputs of column-parallel layers, row-parallel layers and the head.
+
+    Consecutive layers with the same input share one DTensor, so that its gradient is all-reduced only once.
+    """
+
+    def __init__(self, mesh: DeviceMesh) -> None:
+        self.mesh = mesh
+        self._shared: tuple[object, Tensor, Tensor] | None = None  # a key, the input that it identifies, its DTensor
+
+    def _place(self, x: Tensor, placement: Placement) -> Any:
+        placed = as_replicated(x, self.mesh)
+        return placed if placed.placements == (placement,) else placed.redistribute(placements=[placement])
+
+    def replicate_input(self, module: nn.Module, args: tuple[Tensor, ...]) -> Any:
+        x = args[0]
+        if torch.compiler.is_compiling() or x.is_inference():
+            return self._place(x, Replicate())
+        key = (id(x), x._version, torch.is_grad_enabled())
+        if self._shared is None or self._shared[0] != key:
+            self._shared = (key, x, self._place(x, Replicate()))
+        return self._shared[2]
+
+    def shard_input(self, module: nn.Module, args: tuple[Tensor, ...]) -> Any:
+        self._shared = None
+        return self._place(args[0], Shard(args[0].ndim - 1))
+
+    def place_output(self, style: str, by_sequence: bool, module: nn.Module, args: Any, output: DTensor) -> Any:
+        if style == HEAD:
+            self._shared = None
+        if by_sequence:
+            return self._place(output, Shard(-2))
+        # Evaluation gets plain logits, because metrics and text generation may do anything with them.
+        if style == ROW or (style == HEAD and not module.training and not torch.is_grad_enabled()):
+            return output.full_tensor().clone()  # autograd forbids in-place changes to the original
+        return self._place(output, Shard(output.ndim - 1))
 
 
 def replicate_parameters(
@@ -85,23 +126,8 @@ def replicate_parameters(
 
 
 def columns_of(facts: TensorFacts) -> list[str]:
-    """Return the modules that need a replicated input: column-parallel layers, embeddings and the head."""
+    """Return the modules that need a replicated input, which are all but the row-parallel layers."""
     return [name for name, style in facts.styles.items() if style != ROW]
-
-
-def style_of(style: str, spread: bool = False) -> ParallelStyle:
-    """Return PyTorch's ``ParallelStyle`` for the style name ``style``.
-
-    Args:
-        spread: Whether a row-parallel layer shards its output along the sequence, for sequence parallelism.
-    """
-    if style == ROW and spread:
-        return RowwiseParallel(output_layouts=Shard(-2), use_local_output=False)
-    if style == ROW:
-        return RowwiseParallel()
-    if style == EMBEDDING:
-        return RowwiseParallel(input_layouts=Replicate())
-    return ColwiseParallel(output_layouts=Shard(-1), use_local_output=False)  # COLUMN or HEAD
 
 
 @contextmanager
@@ -112,6 +138,9 @@ def tensor_parallel_context(facts: TensorFacts | None) -> Iterator[None]:
     """
     with ExitStack() as inside:
         inside.enter_context(implicit_replication())
+        # The fused inference kernels of nn.TransformerEncoder read the weights without calling the split layers.
+        inside.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
+        torch.backends.mha.set_fastpath_enabled(False)
         if facts is not None and HEAD in facts.styles.values():
             inside.enter_context(loss_parallel())
         yield

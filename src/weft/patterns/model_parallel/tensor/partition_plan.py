@@ -1,15 +1,18 @@
 """Chooses the layers to split for tensor parallelism, automatically or from the task's ``tensor_plan``.
 
-Consecutive Linear layers are split in pairs, the first by columns and the second by rows. The computation between them
-(MLP activations, attention heads) then stays local, and one all-reduce follows (Shoeybi et al. 2019, arXiv 1909.08053).
-Each pair is tested in a dry run. A pair that needs extra collectives stays replicated. If a pair within a block fails
-to run, and its layers fit no other pair, the model is rejected.
+Linear layers that feed each other are split in pairs, the first by columns and the second by rows. The computation
+between them (MLP activations, attention heads) then stays local, and one all-reduce follows (Shoeybi et al. 2019, arXiv
+1909.08053). Each pair is tested in a dry run. Other large weights are split unpaired (see sharded_ops.py), and the rest
+is replicated.
 """
 
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -22,20 +25,28 @@ from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
-from weft.patterns.model_parallel.tensor.linear_pairs import (
-    LayerCall,
-    Pair,
-    find_ends,
-    find_pairs,
-    indivisible,
-    observe_calls,
-    weight_of,
-)
-from weft.patterns.model_parallel.tensor.parallelize import KINDS, ROW
+from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
+from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.task import Task
 
-REMEDY = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
+# Outside a pair, a weight needs collectives of its own, so it is split only if it is large. Its share of the model
+# includes its counterparts in the other blocks.
+MIN_NUMEL = 1024
+MIN_SHARE = 0.01
+MIN_VOCABULARY_SHARE = 0.05
+
+REPLICATE = "replicate"
+STYLES = (COLUMN, ROW, EMBEDDING, HEAD, UNPAIRED, REPLICATE)
+#: The names that ``base_model_tp_plan`` uses in transformers.
+ALIASES = {
+    "colwise": COLUMN,
+    "rowwise": ROW,
+    "colwise_gather_output": UNPAIRED,
+    "rowwise_split_input": ROW,
+    "embedding_rowwise": EMBEDDING,
+    "replicated_with_grad_allreduce": REPLICATE,
+}
 
 
 class SequenceParallelRequest(NamedTuple):
@@ -44,247 +55,310 @@ class SequenceParallelRequest(NamedTuple):
     Attributes:
         blocks: The names of the blocks in which activations are sharded along the sequence.
         joined: The names of the blocks whose outputs are gathered into full tensors.
-        held_out: A validation batch for the dry run.
     """
 
     blocks: list[str]
     joined: list[str]
-    held_out: Any
+
+
+class Split(NamedTuple):
+    """A decision that ``module`` computes with shards of ``weight`` along ``dim``."""
+
+    module: str
+    style: str
+    weight: Weight
+    dim: int
+
+    @property
+    def size(self) -> int:
+        return self.weight.parameter.shape[self.dim]
+
+
+class CannotSplit(Exception):
+    """Raised with the reason why a plan does not work."""
 
 
 def learn(
-    task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: SequenceParallelRequest | None = None
+    task: Task,
+    model: nn.Module,
+    batch: Any,
+    degree: int,
+    by_sequence: SequenceParallelRequest | None = None,
+    held_out: Any = None,
 ) -> TensorFacts:
     """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
 
-    Raise Incompatible if no layer can be split.
+    The split model must also be able to evaluate the batch ``held_out``. Raise Incompatible if no layer can be split.
     """
-    before = {n: b.clone() for n, b in model.named_buffers()}
-    calls = observe_calls(task, model, batch)
-    running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
-    if asked := task.tensor_plan(model):
-        facts = plan_from_task(task, model, batch, asked, degree, running)
-    else:
-        facts = find_plan(task, model, batch, calls, degree, running)
-    return facts if by_sequence is None else with_sequence_parallelism(task, model, batch, facts, by_sequence, running)
+    planner = Planner(task, model, batch, degree, held_out)
+    asked = task.tensor_plan(model)
+    facts = planner.plan_from_task(asked) if asked else planner.find_plan()
+    return facts if by_sequence is None else planner.with_sequence_parallelism(facts, by_sequence)
 
 
-def unmeasured_plan(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | None = None) -> TensorFacts:
-    """Return a tensor-parallel plan whose measurements are all zero, for ``dry_run`` to fill in.
+class Planner:
+    """Proposes splits from a trace of the model, and tests them in dry runs."""
 
-    Args:
-        left: The reason why each skipped module is not split, by module name.
-    """
-    return TensorFacts(
-        styles=dict(styles),
-        parameters=[],
-        exchanged=0,
-        exchanges=0,
-        degree=degree,
-        activation_bytes=0,
-        left=dict(left or {}),
-    )
+    def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Any) -> None:
+        before = {n: b.clone() for n, b in model.named_buffers()}
+        self.trace = WeightTrace(model, partial(task.loss, model, batch))
+        running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
+        self._dry_run = partial(dry_run, task, model, batch, running=running, held_out=held_out)
+        self.task_name = type(task).__name__
+        self.degree = degree
+        self.blocks = [f"{name}." for name in find_blocks(task, model, disjoint=False)]
+        self.abridgement = Abridgement.of(model)
+        self.reasons: dict[Weight, str] = {}  # why a weight was not split
 
-
-# The task's own plan
-
-
-def plan_from_task(
-    task: Task, model: nn.Module, batch: Any, asked: Mapping[str, str], degree: int, running: Sequence[str]
-) -> TensorFacts:
-    styles = check_plan(task, model, asked, degree)
-    try:
-        return dry_run(task, model, batch, unmeasured_plan(styles, degree), timed=True, running=running)
-    except BufferLost as lost:
-        raise Incompatible(
-            f"{type(task).__name__}.tensor_plan splits the computation that updates buffer {lost}, so the buffer "
-            "would never change. Remove the Linear layers before and after that buffer's module from the plan."
-        ) from None
-    except (WeftError, torch.OutOfMemoryError):
-        raise
-    except Exception as error:  # DTensor can raise any exception type
-        raise Incompatible(
-            f"{type(task).__name__}.tensor_plan cannot be applied, because PyTorch fails to run the split model "
-            f"({one_line(error)}). Each column-parallel layer must feed a row-parallel layer, and the code between "
-            "them must not need the full tensor. Remove the layers that are not part of such a pair from the plan."
-        ) from error
-
-
-def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: int) -> dict[str, str]:
-    """Validate the task's plan, and return it with wildcard patterns expanded to module names."""
-    modules, who = dict(model.named_modules()), f"{type(task).__name__}.tensor_plan"
-    styles: dict[str, str] = {}
-    for pattern, style in asked.items():
-        if style not in KINDS:
-            raise TaskError(f"{who} gives {pattern!r} the unknown style {style!r}. Use one of {', '.join(KINDS)}.")
-        found = [name for name in modules if name and fnmatch.fnmatchcase(name, pattern)]
-        if not found:
-            raise TaskError(
-                f"{who} names {pattern!r}, which matches no module of the model. Use a name from model.named_modules()."
-            )
-        for name in found:
-            if not isinstance(modules[name], KINDS[style]):
-                raise TaskError(
-                    f"{who} gives {name!r} the style {style!r}, which applies only to {KINDS[style].__name__} "
-                    f"modules. That module is of type {type(modules[name]).__name__}. Change its style, or remove it "
-                    "from the plan."
-                )
-            styles[name] = style
-    for name, style in styles.items():
-        if why := indivisible(modules[name], style, degree):
-            raise Incompatible(
-                f"tensor={degree} cannot split {name}: {why}. Use another tensor-parallel degree, or remove the layer "
-                f"from {who}."
-            )
-    return styles
-
-
-# Automatic plans
-
-
-class CannotSplitPair(Exception):
-    """Raised when a pair of Linear layers cannot be split. The ``hint`` attribute describes likely causes."""
-
-    def __init__(self, why: str, hint: str = "") -> None:
-        super().__init__(why)
-        self.hint = hint
-
-
-class PairTrials:
-    """Tests candidate pairs of Linear layers in dry runs, and records why the rejected pairs cannot be split.
-
-    A pair that repeats across blocks is tested only once.
-    """
-
-    def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, running: Sequence[str]) -> None:
-        self.task, self.model, self.batch, self.degree, self.running = task, model, batch, degree, running
-        self.modules = dict(model.named_modules())
-        self.left: dict[str, str] = {}  # modules that stay replicated, with the reason
-        self.refused: list[tuple[Pair, Incompatible, bool]] = []  # (pair, error, whether it is within a block)
-        self._tried: dict[Any, str] = {}  # failure reason ("" if none), by wildcard names and shapes
-
-    def works(self, pair: Pair, within_block: bool) -> bool:
-        kind = tuple((repeated_name(name), weight_of(self.modules[name]).shape) for name in pair.styles)
-        if kind not in self._tried:
-            try:
-                self._tried[kind] = self._why_not(pair)
-            except CannotSplitPair as error:
-                refusal = Incompatible(f"tensor={self.degree} cannot split {pair}: {error}. {error.hint}{REMEDY}")
-                self.refused.append((pair, refusal, within_block))
-                self._tried[kind] = str(error)
-        if why := self._tried[kind]:
-            self.left.update(dict.fromkeys(pair.styles, why))
-        return not why
-
-    def _why_not(self, pair: Pair) -> str:
-        """Test ``pair`` in a dry run, and return the reason to leave it unsplit, or an empty string if it can be split.
-
-        Raise ``CannotSplitPair`` if the layer sizes are not divisible by the tensor-parallel degree, or if PyTorch
-        fails to run the split model.
-        """
-        for name, style in pair.styles.items():
-            if why := indivisible(self.modules[name], style, self.degree):
-                raise CannotSplitPair(f"for {name}, {why}")
-        forwards: list[str] = []  # activation checkpointing reruns the row layer, and its all-reduce, during backward
-        counting = self.modules[pair.row].register_forward_pre_hook(lambda *_: forwards.append(pair.row))
-        asked = unmeasured_plan(pair.styles, self.degree)
+    def run(self, plan: TensorFacts, **options: Any) -> TensorFacts:
+        """Return ``plan`` with the measurements of a dry run, or raise CannotSplit."""
         try:
-            exchanges = dry_run(self.task, self.model, self.batch, asked, running=self.running).exchanges
+            return self._dry_run(plan, **options)
+        except (WeftError, torch.OutOfMemoryError):
+            raise
         except BufferLost as lost:
-            return f"buffer {lost} would not be updated if the pair of layers were split"
-        except (WeftError, torch.OutOfMemoryError):
-            raise
+            raise CannotSplit(f"buffer {lost} would not be updated") from None
         except Exception as error:  # DTensor can raise any exception type
-            raise CannotSplitPair(
-                f"PyTorch fails to run the split layers ({one_line(error)})",
-                f"If these are attention layers, the number of heads must be divisible by {self.degree}, and each "
-                "head's features must be contiguous, as in .view(..., heads, 3, width) and not (..., 3, heads, "
-                "width). Also check that the loss does not use parameters directly, for example in a weight penalty. ",
-            ) from error
-        finally:
-            counting.remove()
-        rows = sum(style == ROW for style in pair.styles.values())
-        # One collective for each row layer's forward pass, and one for each column layer's input gradient.
-        needed = len(forwards) * rows + len(pair.styles) - rows
-        needed *= max(map(Abridgement.of(self.model).count, pair.styles))
-        if exchanges > needed:
-            return f"the code between them needs the full tensor: {exchanges} collectives instead of {needed}"
-        return ""
+            raise CannotSplit(f"the split model fails to train or evaluate: {one_line(error).rstrip('.')}") from error
 
-
-def find_plan(
-    task: Task, model: nn.Module, batch: Any, calls: Sequence[LayerCall], degree: int, running: Sequence[str]
-) -> TensorFacts:
-    trials = PairTrials(task, model, batch, degree, running)
-    styles: dict[str, str] = {}
-    for pair in find_pairs(calls, [*find_blocks(task, model, disjoint=False)], trials.works):
-        styles |= pair.styles
-    for pair, refusal, within_block in trials.refused:
-        if within_block and not styles.keys() & pair.styles.keys():  # otherwise one of its layers is in another pair
-            raise refusal
-    ends, whole_ends = find_ends(calls, degree)
-    left = {name: why for name, why in (trials.left | whole_ends).items() if name not in styles}
-    if not styles and not ends:
-        if trials.refused:
-            raise trials.refused[0][1]
-        why = "; ".join(f"{name} is not split because {why}" for name, why in left.items())
-        raise Incompatible(
-            f"tensor={degree}: {type(task).__name__}'s model has no pair of consecutive Linear layers that can be "
-            f"split{f' ({why})' if why else ''}. Use --pattern sharded, or list the layers to split in the task's "
-            "tensor_plan(model)."
+    def plan_of(self, splits: Sequence[Split]) -> TensorFacts:
+        """Return a plan whose measurements are all zero, for a dry run to fill in."""
+        dims: dict[str, dict[str, int]] = {}
+        for module, _, weight, dim in splits:
+            dims.setdefault(module, {})[weight.users.get(module, "weight")] = dim
+        sharded = {split.weight for split in splits}
+        return TensorFacts(
+            styles={split.module: split.style for split in splits},
+            dims=dims,
+            parameters=[],
+            exchanged=0,
+            exchanges=0,
+            degree=self.degree,
+            activation_bytes=0,
+            left={weight.name: why for weight, why in self.reasons.items() if weight not in sharded},
         )
-    if ends:
+
+    def check_sizes(self, splits: Sequence[Split]) -> None:
+        """Raise CannotSplit if a shard could be empty, or if the shards of a pair would differ in size."""
+        for split in splits:
+            if split.size % self.degree and (split.style in (COLUMN, ROW) or split.size < self.degree**2):
+                what = "outputs" if split.dim == split.weight.output_dim else "inputs"
+                raise CannotSplit(f"its {split.size} {what} are not divisible by {self.degree}")
+
+    # The task's own plan
+
+    def plan_from_task(self, asked: Mapping[str, str]) -> TensorFacts:
+        who = f"{self.task_name}.tensor_plan"
+        styles: dict[str, str] = {}
+        for pattern, style in asked.items():
+            if style not in (*STYLES, *ALIASES):
+                raise TaskError(f"{who} gives {pattern!r} the unknown style {style!r}. Use one of {', '.join(STYLES)}.")
+            found = [name for name in self.trace.modules if name and fnmatch.fnmatchcase(name, pattern)]
+            if not found:
+                raise TaskError(
+                    f"{who} names {pattern!r}, which matches no module of the model. Use a name from "
+                    "model.named_modules()."
+                )
+            styles |= dict.fromkeys(filter(self.abridgement.count, found), ALIASES.get(style, style))
+        splits = [
+            split for name, style in styles.items() if style != REPLICATE for split in self.requested(name, style)
+        ]
+        self.reasons = dict.fromkeys(self.trace.weights, f"{who} does not split it")
         try:
-            return dry_run(task, model, batch, unmeasured_plan(styles | ends, degree, left), timed=True)
-        except (WeftError, torch.OutOfMemoryError):
-            raise
-        except Exception as error:  # DTensor can raise any exception type
-            left |= {name: f"the loss fails when it is split: {one_line(error)}" for name in ends}
-    try:
-        return dry_run(task, model, batch, unmeasured_plan(styles, degree, left), timed=True)
-    except (WeftError, torch.OutOfMemoryError):
-        raise
-    except Exception as error:  # each pair worked on its own
+            return self.run(self.plan_of(splits), timed=True)
+        except CannotSplit as error:
+            raise Incompatible(
+                f"{who} cannot be applied, because {error}. Each column-parallel layer must feed a row-parallel layer, "
+                f"and the code between them must not need the full tensor. Give other layers the style {UNPAIRED!r}, "
+                "or remove them from the plan."
+            ) from error
+
+    def requested(self, name: str, style: str) -> list[Split]:
+        """Validate one entry of the task's plan, and return its splits."""
+        who = f"{self.task_name}.tensor_plan"
+        module = self.trace.modules[name]
+        weights = [each for each in self.trace.weights if each.parameter is module._parameters.get("weight")]
+        if style == UNPAIRED:
+            weights = [each for each in self.trace.weights if name in each.users and not each.obstacle]
+            needs = "modules that multiply by a weight or look up its rows"
+            applies = True
+        elif style == EMBEDDING:
+            needs = "Embedding modules"
+            applies = isinstance(module, nn.Embedding)
+        else:
+            needs = "Linear modules and their equivalents"
+            applies = isinstance(module, nn.Linear) or name in self.trace.linears
+        if not (weights and applies):
+            raise TaskError(
+                f"{who} gives {name!r} the style {style!r}, which applies only to {needs}. That module is of type "
+                f"{type(module).__name__}. Change its style, or remove it from the plan."
+            )
+        splits = [split_of(name, style, weight) for weight in weights]
+        try:
+            self.check_sizes(splits)
+        except CannotSplit as error:
+            raise Incompatible(
+                f"tensor={self.degree} cannot split {name}: {error}. Use another tensor-parallel degree, or remove the "
+                f"layer from {who}."
+            ) from None
+        return splits
+
+    # Automatic plans
+
+    def find_plan(self) -> TensorFacts:
+        singles = list(self.singles(only_large=True))
+        preferred = [*self.pairs(), *singles]
+        # The first attempt almost always works. The second finds the candidates that fail on their own. The others
+        # avoid pairs, which may fail only in combination.
+        attempts = (preferred, preferred, singles, self.singles(only_large=False))
+        for attempt, candidates in enumerate(attempts):
+            splits = self.select(candidates, tests_all=attempt > 0)
+            try:
+                if splits:
+                    return self.run(self.plan_of(splits), timed=True)
+            except CannotSplit as error:
+                self.reasons |= {split.weight: str(error) for split in splits}
+        largest = sorted(self.reasons, key=lambda weight: -weight.parameter.numel())[:3]
+        why = "".join(f" {weight.name} is not split because {self.reasons[weight]}." for weight in largest)
         raise Incompatible(
-            f"tensor={degree}: PyTorch fails to run {type(task).__name__}'s model with {', '.join(styles)} all split "
-            f"at once ({one_line(error)}). {REMEDY}"
-        ) from error
+            f"tensor={self.degree}: {self.task_name}'s model has no weight that can be split.{why} Use --pattern "
+            "sharded."
+        )
+
+    def pairs(self) -> list[list[Split]]:
+        """Return the possible pairs. Those within one block come first, and among them those with more layers."""
+        linears = self.trace.linears
+        uses = Counter(linears.values())
+        found = []
+        for columns, rows in self.trace.pairs():
+            styles = dict.fromkeys(columns, COLUMN) | dict.fromkeys(rows, ROW)
+            pair = [split_of(name, style, linears[name]) for name, style in styles.items()]
+            is_tied = any(split.weight.tables or uses[split.weight] > 1 for split in pair)
+            is_low_rank = all(4 * split.size**2 < split.weight.parameter.numel() for split in pair)
+            if not is_tied and not is_low_rank:
+                found.append(pair)
+
+        def priority(pair: list[Split]) -> tuple[bool, int]:
+            return any(all(split.module.startswith(block) for split in pair) for block in self.blocks), len(pair)
+
+        return sorted(found, key=priority, reverse=True)
+
+    def singles(self, only_large: bool) -> Iterator[list[Split]]:
+        """Yield the ways to split each weight on its own, best first. A tied weight has one split per user."""
+        nbytes = Counter[str]()
+        for weight in self.trace.weights:
+            nbytes[kind_of(weight.name)] += weight.parameter.nbytes * self.abridgement.count(weight.name)
+        total_bytes = self.abridgement.param_bytes
+        head = next(reversed(self.trace.linears), None)
+        for weight in self.trace.weights:
+            numel = weight.parameter.numel()
+            share = nbytes[kind_of(weight.name)] / total_bytes if numel >= MIN_NUMEL else 0
+            if weight.tables or head in weight.users:
+                is_large = share >= MIN_VOCABULARY_SHARE or numel >= 2 * weight.output_numel
+            else:
+                is_large = share >= MIN_SHARE
+            if weight.obstacle or not weight.users:
+                self.reasons[weight] = weight.obstacle or "the trial step did not use it"
+            elif any(map(self.contains_blocks, weight.users)):  # a pipeline runs that code on several stages
+                self.reasons[weight] = "the code around the blocks uses it directly"
+            elif is_large or not only_large:
+                styles = {user: EMBEDDING if user in weight.tables else UNPAIRED for user in weight.users}
+                if head in styles:
+                    yield [split_of(user, HEAD if user == head else style, weight) for user, style in styles.items()]
+                yield [split_of(user, style, weight) for user, style in styles.items()]
+
+    def contains_blocks(self, module: str) -> bool:
+        return any(not module or block[:-1].startswith(f"{module}.") for block in self.blocks)
+
+    def select(self, candidates: Iterable[list[Split]], tests_all: bool) -> list[Split]:
+        """Accept each candidate that works and whose weights are still free. Repeated layers are tested only once.
+
+        Args:
+            tests_all: Whether to train and evaluate with each candidate, instead of only training with pairs and heads.
+        """
+        chosen: list[Split] = []
+        failures: dict[object, str] = {}
+        for splits in candidates:
+            weights = [split.weight for split in splits]
+            if any(split.weight in weights for split in chosen):
+                continue
+            kind = tuple((kind_of(split.weight.name), split.style, split.weight.parameter.shape) for split in splits)
+            if kind not in failures:
+                failures[kind] = ""
+                try:
+                    self.check_sizes(splits)
+                    if splits[0].style == COLUMN:
+                        self.check_pair(splits)
+                    if any(split.style == HEAD for split in splits):
+                        self.check_head(splits)
+                    if tests_all:
+                        self.run(self.plan_of(splits))
+                except CannotSplit as error:
+                    failures[kind] = str(error)
+            if failures[kind]:
+                self.reasons |= dict.fromkeys(weights, failures[kind])
+            else:
+                chosen += splits
+        return chosen
+
+    def check_pair(self, pair: list[Split]) -> None:
+        """Raise CannotSplit unless the pair needs at most one all-reduce per call of a layer."""
+        calls: list[None] = []  # activation checkpointing calls the layers again during the backward pass
+        with ExitStack() as hooks:
+            for split in pair:
+                module = self.trace.modules[split.module]
+                hooks.enter_context(module.register_forward_pre_hook(lambda *_: calls.append(None)))
+            measured = self.run(self.plan_of(pair), held_out=None)
+        repeats = max(self.abridgement.count(split.module) for split in pair)
+        if measured.gathered or measured.exchanges > len(calls) * repeats:
+            raise CannotSplit("the code between its pair of layers needs the full tensor")
+
+    def check_head(self, splits: list[Split]) -> None:
+        """Raise CannotSplit if sharded logits turn other gradients into DTensors, as an auxiliary loss does."""
+        if self.run(self.plan_of(splits), held_out=None).within:
+            raise CannotSplit("the loss combines its output with other results")
+
+    # Sequence parallelism
+
+    def with_sequence_parallelism(self, facts: TensorFacts, asked: SequenceParallelRequest) -> TensorFacts:
+        """Extend the plan with sequence parallelism, or raise Incompatible if the model does not support it."""
+        who = f"{self.task_name}'s model"
+        inside = tuple(f"{block}." for block in asked.blocks)
+        rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
+        if not rows:
+            raise Incompatible(
+                f"sequence=true has no effect, because no pair of Linear layers within the blocks of {who} is split. "
+                "Remove sequence=true."
+            )
+        plan = replace(facts, spread=rows, entered=asked.blocks, joined=asked.joined)
+        try:
+            with as_another_rank():  # the last rank has the smallest shard
+                self.run(plan, rank=self.degree - 1)
+            return self.run(plan, timed=True, held_out=None)
+        except CannotSplit as error:
+            raise Incompatible(
+                f"sequence=true is not supported for {who}, because on a sharded sequence {error}. Remove "
+                "sequence=true."
+            ) from error
 
 
-def repeated_name(name: str) -> str:
+def split_of(module: str, style: str, weight: Weight) -> Split:
+    """Choose the dimension along which ``style`` shards ``weight``."""
+    shape = weight.parameter.shape
+    if style in (COLUMN, HEAD):
+        dim = weight.output_dim or 0
+    elif style == ROW:
+        dim = 0 if weight.output_dim else 1
+    elif weight.needs_all_rows and len(shape) == 2:
+        dim = 1
+    elif weight.tables or style == EMBEDDING:
+        dim = 0
+    else:
+        # The activations on the sharded side are gathered, which costs half as much as the other side's all-reduce.
+        dim = max(range(len(shape))[-2:], key=shape.__getitem__)
+    return Split(module, style, weight, dim)
+
+
+def kind_of(name: str) -> str:
     """Replace indices with wildcards, so that "blocks.3.up" becomes "blocks.*.up"."""
     return ".".join("*" if part.isdigit() else part for part in name.split("."))
-
-
-# Sequence parallelism
-
-
-def with_sequence_parallelism(
-    task: Task, model: nn.Module, batch: Any, facts: TensorFacts, asked: SequenceParallelRequest, running: Sequence[str]
-) -> TensorFacts:
-    """Extend the plan ``facts`` with sequence parallelism, or raise Incompatible if the model does not support it."""
-    who, inside = f"{type(task).__name__}'s model", tuple(f"{block}." for block in asked.blocks)
-    rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
-    if not rows:
-        why = "".join(f"; {name} is not split because {why}" for name, why in facts.left.items())
-        raise Incompatible(
-            f"sequence=true has no effect, because no pair of Linear layers within the blocks of {who} is split{why}. "
-            "Remove sequence=true."
-        )
-    split = replace(facts, spread=rows, entered=asked.blocks, joined=asked.joined)
-    try:
-        with as_another_rank():  # the last rank has the smallest shard
-            dry_run(task, model, batch, split, running=running, rank=facts.degree - 1, held_out=asked.held_out)
-        return dry_run(task, model, batch, split, running=running, timed=True)
-    except (WeftError, torch.OutOfMemoryError):
-        raise
-    except BufferLost as lost:
-        raise Incompatible(
-            f"sequence=true is not supported for {who}, because it writes to buffer {lost} in code that would run on "
-            "a sharded sequence, and that update would be lost. Remove sequence=true."
-        ) from None
-    except Exception as error:  # DTensor can raise any exception type
-        raise Incompatible(
-            f"sequence=true is not supported for {who}, because PyTorch fails to run the code outside its "
-            f"tensor-parallel layers on a sharded sequence ({one_line(error)}). Remove sequence=true."
-        ) from error

@@ -7,8 +7,7 @@ model's code in between treats each sequence position independently.
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -23,19 +22,14 @@ from weft.errors import Incompatible
 aten = torch.ops.aten
 
 
-def install_sequence_hooks(
-    model: nn.Module, columns: Iterable[str], blocks: Iterable[str], ends: Iterable[str], mesh: DeviceMesh
-) -> None:
+def install_sequence_hooks(model: nn.Module, blocks: Iterable[str], ends: Iterable[str], mesh: DeviceMesh) -> None:
     """Install the hooks for sequence parallelism.
 
     Args:
-        columns: The modules whose input must be gathered.
         blocks: The blocks whose inputs are wrapped as DTensors.
         ends: The blocks whose outputs are gathered into plain tensors.
     """
-    modules, gathered = dict(model.named_modules()), GatherInput()
-    for name in columns:
-        modules[name].register_forward_pre_hook(gathered, prepend=True)
+    modules = dict(model.named_modules())
     for name in blocks:
         modules[name].register_forward_pre_hook(
             lambda module, args, kwargs: (
@@ -63,31 +57,7 @@ def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
 
 def gather_to_plain(value: Any) -> Any:
     """Gather a DTensor into a plain tensor on every worker. Return any other value unchanged."""
-    return replicate(value).to_local() if isinstance(value, DTensor) else value
-
-
-def replicate(tensor: DTensor) -> DTensor:
-    return tensor.redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
-
-
-class GatherInput:
-    """A forward pre-hook that gathers the sharded input of column-parallel layers, once for all layers that share it.
-
-    Without this hook, PyTorch might gather the weight instead of the input.
-    """
-
-    def __init__(self) -> None:
-        self._input: Callable[[], Tensor | None] = lambda: None
-        self._full: Callable[[], Tensor | None] = lambda: None
-
-    def __call__(self, module: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...] | None:
-        x = args[0]
-        if not isinstance(x, DTensor) or not is_sharded(x):
-            return None
-        if self._input() is not x or (whole := self._full()) is None:
-            whole = replicate(x)
-            self._input, self._full = weakref.ref(x), weakref.ref(whole)
-        return whole, *args[1:]
+    return value.full_tensor() if isinstance(value, DTensor) else value
 
 
 #: Operations that treat each sequence position independently, in addition to those that PyTorch tags as pointwise.

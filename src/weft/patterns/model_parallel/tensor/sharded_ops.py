@@ -1,0 +1,180 @@
+"""Matrix products and table lookups that use a sharded weight, but take and return full tensors.
+
+The surrounding code sees only plain tensors, so this works for any layout of heads, gates or experts. Each product
+costs one collective in the forward pass and one in the backward pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial, update_wrapper
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, Partial, Shard
+from torch.overrides import TorchFunctionMode, redispatch_function
+from torch.utils._pytree import tree_leaves, tree_map
+
+from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, gather_to_plain
+
+SLICES = {"__getitem__", "split", "chunk", "unbind"}
+VIEWS = {*SLICES, "__get__", "t", "transpose", "to", "type_as", "float", "contiguous"}  # __get__ reads a property
+METADATA = {"size", "dim", "numel", "stride", "data_ptr", "element_size", "is_contiguous", "__len__"}
+
+
+class Product(NamedTuple):
+    """A call of the form ``multiply(*operands) + bias``.
+
+    ``subscripts`` names the trailing dimensions of the two operands and of the result, as in ``einsum``.
+    """
+
+    multiply: Callable[..., Tensor]
+    operands: tuple[Any, ...]
+    subscripts: tuple[str, ...] = ("ik", "kj", "ij")
+    bias: Tensor | None = None
+
+
+def as_product(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Product | None:
+    """Describe a call of a torch function as a product, or return None if it is something else."""
+    name = func.__name__
+    if len(args) < 2 or not isinstance(args[1], Tensor):
+        return None
+    if func is F.linear:
+        return Product(func, args[:2], ("ik", "jk", "ij"), args[2] if args[2:] else kwargs.get("bias"))
+    if name in ("addmm", "baddbmm") and not kwargs:
+        return Product(torch.matmul, args[1:], bias=args[0])
+    if name in ("matmul", "__matmul__", "mm", "bmm") and args[1].dim() > 1 and not kwargs:
+        return Product(func, args)
+    if "grouped_mm" in name and len(args) == 2 and args[1].dim() == 3 and kwargs.get("bias") is None:
+        return Product(partial(func, **kwargs), args)
+    if func is torch.einsum and len(args) == 3:
+        terms = [term.removeprefix("...") for term in args[0].replace(" ", "").replace("->", ",").split(",")]
+        if len(terms) == 3 and all(len(set(term)) == len(term) for term in terms):
+            return Product(partial(func, args[0]), args[1:], tuple(terms))
+    return None
+
+
+def is_lookup(func: Any, kwargs: dict[str, Any]) -> bool:
+    """Return whether the call is an embedding lookup whose options allow a sharded table."""
+    return func in (F.embedding, F.embedding_bag) and not any(
+        map(kwargs.get, ("max_norm", "scale_grad_by_freq", "sparse"))
+    )
+
+
+def multiply(product: Product, side: int, dim: int) -> Tensor:
+    """Compute ``product``, whose operand number ``side`` is a weight that is sharded along the negative ``dim``."""
+    weight = product.operands[side]
+    letter = product.subscripts[side][dim]
+    dims = [term.index(letter) - len(term) if letter in term else None for term in product.subscripts]
+    operands = [local_input(product.operands[1 - side], weight, dims[1 - side])]
+    operands.insert(side, weight.to_local())
+    output = full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim])
+    if product.bias is not None:
+        output += gather_to_plain(product.bias)
+    return output
+
+
+def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[str, Any]) -> Tensor:
+    """Look up ``indices`` in a table that is sharded by features (``dim`` is -1) or by rows."""
+    shard = table.to_local()
+    if dim == -1:
+        if options.get("per_sample_weights") is not None:
+            options["per_sample_weights"] = local_input(options["per_sample_weights"], table, None)
+        return full_output(func(indices, shard, **options), table, -1, table.shape[1])
+    mesh = table.device_mesh
+    start = mesh.get_local_rank() * -(-len(table) // mesh.size())
+    padding = options["padding_idx"]
+    if padding is not None:
+        padding = padding % len(table) - start
+        if not 0 <= padding < len(shard):
+            padding = None
+    # An index outside the full table is not masked, so that it raises an error as it does in a single process.
+    is_valid = (indices >= 0) & (indices < len(table))
+    rows = indices - start
+    is_remote = is_valid & ((rows < 0) | (rows >= len(shard)))
+    found = func(rows.masked_fill(is_remote, 0), shard, padding)
+    return full_output(found.masked_fill(is_remote.unsqueeze(-1), 0), table)
+
+
+def local_input(x: Tensor, weight: DTensor, dim: int | None) -> Any:
+    """Return this worker's shard of ``x`` along ``dim``. For None, return all of ``x``, and all-reduce its gradient."""
+    full = as_replicated(gather_to_plain(x), weight.device_mesh)
+    if dim is None:
+        return full.to_local(grad_placements=[Partial()])
+    return full.redistribute(placements=[Shard(dim)]).to_local()
+
+
+def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0) -> Tensor:
+    """Gather the workers' results to ``size`` elements along ``dim``, or sum them if ``dim`` is None."""
+    shape = list(part.shape)
+    if dim is not None:
+        shape[dim] = size
+    like = torch.empty(shape, device="meta")
+    placement = Partial() if dim is None else Shard(dim)
+    parts = DTensor.from_local(
+        part.contiguous(), weight.device_mesh, [placement], shape=like.shape, stride=like.stride()
+    )
+    output: Tensor = parts.full_tensor()
+    if output.requires_grad:
+        output.register_hook(gather_to_plain)  # the gradient is a DTensor if the output is combined with one
+    return output.clone(memory_format=torch.contiguous_format)  # autograd forbids in-place changes to the original
+
+
+class WeightMode(TorchFunctionMode):
+    """A torch function mode that also sees the operations inside ``nn.MultiheadAttention``."""
+
+    handle: Callable[..., Any]
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is F.multi_head_attention_forward:
+            with self:
+                return redispatch_function(func, types, args, kwargs)
+        return self.handle(func, args, kwargs or {})
+
+
+class ShardedOps(WeightMode):
+    """A mode that runs products and lookups on the shards of ``weights``. Any other operation gathers the weight."""
+
+    def __init__(self, weights: Iterable[Tensor]) -> None:
+        super().__init__()
+        self.weights = {id(weight): weight for weight in weights}  # and their views
+
+    def sharded_dim(self, value: Any) -> int:
+        """Return the sharded dimension of a weight as a negative index, or 0 for any other value."""
+        if id(value) in self.weights and value.placements[0].is_shard():
+            return int(value.placements[0].dim - value.ndim)
+        return 0
+
+    def handle(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if self.weights.keys().isdisjoint(map(id, tree_leaves((args, kwargs)))):
+            return func(*args, **kwargs)
+        name = func.__name__
+        is_in_place = name.startswith("__set") or (name.endswith("_") and not name.endswith("__"))
+        if args and id(args[0]) in self.weights and (name in VIEWS or name in METADATA or is_in_place):
+            output = func(*args, **kwargs)
+            self.weights.update({id(view): view for view in tree_leaves(output) if isinstance(view, DTensor)})
+            return output
+        if product := as_product(func, args, kwargs):
+            for side, dim in enumerate(map(self.sharded_dim, product.operands)):
+                if 0 < -dim <= len(product.subscripts[side]):
+                    return multiply(product, side, dim)
+        if is_lookup(func, kwargs):
+            dim = self.sharded_dim(args[1])
+            if dim == -1 or (dim and func is F.embedding):
+                return look_up(func, gather_to_plain(args[0]), args[1], dim, kwargs)
+        return func(*tree_map(gather_to_plain, args), **tree_map(gather_to_plain, kwargs))
+
+
+def use_sharded_ops(module: nn.Module, paths: Iterable[str]) -> None:
+    """Make the forward pass of ``module`` compute with the shards of its parameters at ``paths``."""
+    # Unlike a closure, a partial follows the module into a deep copy.
+    forward = partial(torch.compiler.disable(sharded_forward), module, module.forward, paths)
+    module.forward = update_wrapper(forward, module.forward)
+
+
+def sharded_forward(module: nn.Module, forward: Any, paths: Iterable[str], /, *args: Any, **kwargs: Any) -> Any:
+    with ShardedOps(attrgetter(path)(module) for path in paths):  # FSDP replaces the parameters between calls
+        return forward(*args, **kwargs)
