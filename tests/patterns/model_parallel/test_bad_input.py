@@ -19,7 +19,6 @@ import weft
 from weft import Mesh, Pipeline, Sharded
 from weft.errors import ConfigError, Incompatible, TaskError, WeftError
 from weft.patterns.base import Pattern
-from weft.tasks.codelm import CodeLM
 
 
 class Of(Regression):
@@ -441,12 +440,9 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "micro-batches of a share": (Of(Row), Mesh(data=2, pipeline=2, microbatches=13), 4, ConfigError, "more than the 12 examples in a local batch"),
     "pieces": (Of(Row), Sharded(accumulate=13), 2, ConfigError, "accumulate=13 is larger than the local batch size of 12 "),
     # sizes
-    "heads": (CodeLM(size="tiny", layers=1, seq_len=16, test_windows=8), T2, 2, Incompatible, "heads must be divisible by 2.* Use another degree"),
-    "hidden": (Of(lambda: Mlp(15)), T2, 2, Incompatible, "for up, its 15 outputs are not divisible by 2. Use another degree"),
     "planned": (Planned(lambda: Mlp(15), up="column", down="row"), T2, 2, Incompatible, "tensor=2 cannot split up: its 15 outputs are not divisible by 2. Use another"),
-    "no pair": (Of(lambda: nn.Linear(6, 1)), T2, 2, Incompatible, "no pair of consecutive Linear layers .*. Use --pattern sharded"),
-    "norm in a pair": (Of(lambda: Mlp(8, nn.BatchNorm1d(8))), T2, 2, Incompatible, "up is not split because buffer between.0.running_mean would not be"),
-    "norm in a plan": (Planned(lambda: Mlp(8, nn.BatchNorm1d(8)), up="column", down="row"), T2, 2, Incompatible, "Remove the Linear layers before and after"),
+    "no pair": (Of(lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 1))), T2, 2, Incompatible, "no weight that can be split.*needs the full tensor. Use --pattern sharded"),
+    "norm in a plan": (Planned(lambda: Mlp(8, nn.BatchNorm1d(8)), up="column", down="row"), T2, 2, Incompatible, "buffer between.0.running_mean would not be updated.*remove them from the plan"),
     # the sequence
     "no pair in a block": (Of(PairOutside), weft.Tensor(sequence=True), 2, Incompatible, "sequence=true has no effect, because no pair of Linear layers within the blocks"),
     "no parts between": (Of(Centred), weft.Tensor(sequence=True), 2, Incompatible, "Of's model calls aten.mean.dim on activations that are sharded.*Remove sequence=true"),
@@ -469,7 +465,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "parts alone": (CallsParts(lambda: nn.ModuleList([nn.Linear(6, 4), nn.Linear(4, 1)])), Sharded(), 2, Incompatible, r"ModuleList.* never model\(...\) itself.*the model's forward"),
     "a penalty": (Penalised(Row), Sharded(), 2, TaskError, "uses parameter 'blocks.0.linear.weight' outside the forward pass of block 'blocks.0' .pow.*weight_decay"),
     "a penalty of the rest": (Penalised(lambda: nn.Linear(6, 1), first=True), Sharded(), 2, TaskError, "outside the model's forward"),
-    "a penalty, in tensors": (Penalised(lambda: Mlp(16)), T2, 2, Incompatible, "the loss does not use parameters directly"),
+    "a penalty, in tensors": (Penalised(lambda: Mlp(16)), T2, 2, Incompatible, "in a weight penalty. Use --pattern sharded"),
     "a view": (Of(AddsToView), Sharded(), 2, TaskError, r"block 'blocks.3' of Of's model .*modified in place.*x = x \+ y"),
     "a part of the loss": (Of(KeepsAside), Sharded(), 2, TaskError, "before a gradient reaches the block's output.*Return all results"),
     "a tie": (WithBlocks(TiedToBlock), Sharded(), 2, TaskError, "shares one parameter between two modules .*'first.weight' and 'blocks.1.linear.weight'.*Put both modules in the same block"),
@@ -488,7 +484,6 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a gradient within": (Smooth(Row), T2, 2, Incompatible, "Smooth.loss computes gradients itself.*Use --pattern allreduce"),
     "a lookup that writes": (MaxNorm(), Sharded(), 2, Incompatible, r"MaxNorm.loss writes to parameter 0.weight \(by its max_norm\), but here each worker holds only a shard"),
     "a lookup that writes, in stages": (MaxNorm(), P2, 2, Incompatible, "MaxNorm.loss writes to parameter 0.weight"),
-    "a norm in a pair of a block": (Of(lambda: Row(Normalised)), T2, 2, Incompatible, "blocks.0.up is not split because the code between them needs the full tensor"),
     "reshard": (Of(Row), Mesh(data=2, reshard=False), 2, Incompatible, "reshard=false .* data=2 does not shard any. Remove the option"),
     "a plan that torch cannot": (Planned(lambda: Mlp(16, Centre()), up="column", down="row"), T2, 2, Incompatible, "Planned.tensor_plan cannot be applied"),
     # results
@@ -509,7 +504,6 @@ UNIT_TIER = {
     "blocks of zbv",
     "micro-batches",
     "pieces",
-    "hidden",
     "no pair",
     "one worker",
     "no blocks",
@@ -544,6 +538,9 @@ def test_is_refused_with_the_cure(bad: str) -> None:
             (Of(TiedToBlock), Sharded(), 24),
             (Of(lambda: Row(SplitsByThree)), T2, 24),
             (Of(Reentrant), T2, 24),
+            (Of(lambda: Mlp(15)), T2, 24),
+            (Of(lambda: Mlp(8, nn.BatchNorm1d(8))), T2, 24),
+            (Of(lambda: Row(Normalised)), T2, 24),
             (Of(Row), Mesh(data=2, pipeline=2, microbatches=5), 23),
             (Of(Row), Pipeline(microbatches=1), 24),
             (Of(lambda: Row(Rectified)), P2, 24),
@@ -557,6 +554,9 @@ def test_is_refused_with_the_cure(bad: str) -> None:
         "a tie that was found",
         "a pair beside one that cannot be",
         "pairs under a checkpoint",
+        "an odd hidden size",
+        "BatchNorm in a pair",
+        "a norm in a pair of a block",
         "uneven",
         "one micro-batch",
         "in place within a block",

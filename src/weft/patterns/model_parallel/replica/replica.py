@@ -216,8 +216,8 @@ class SplitReplica(Replica):
         else:
             result = self._compute_in_stages(self.pipeline, draw)
         for p in self.params.values():
-            # PyTorch leaves partial sums in the gradients of row-sharded embeddings, and of parameters used between a
-            # column-parallel and a row-parallel layer.
+            # PyTorch leaves partial sums in the gradients of parameters used between a column-parallel and a
+            # row-parallel layer.
             if not isinstance(p.grad, DTensor):
                 continue
             if not isinstance(p, DTensor):  # the dry run did not use this parameter
