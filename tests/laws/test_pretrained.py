@@ -111,9 +111,8 @@ def test_only_trainable_parameters_are_updated_and_sent(model: str, train: str, 
         assert (result.bytes_sent - at_start < frozen_bytes / 2) == (pattern != "sharded")
     if pattern == "tensor" and train == "lora":
         notes = "\n".join(json.loads((tmp_path / "plan.json").read_text())["notes"])
-        assert re.search(
-            "it is a Conv1D" if model == "gpt2" else r"Row-parallel: \S*(attention|attn)\S*base_layer", notes
-        )
+        paired = "mlp" if model == "gpt2" else "(attention|attn)"
+        assert re.search(rf"Row-parallel: \S*{paired}\S*base_layer", notes)
 
 
 @pytest.mark.multiprocess

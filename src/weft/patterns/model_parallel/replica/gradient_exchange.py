@@ -139,7 +139,15 @@ class SplitMean(GradientAllReduce):
     def load(self, resume: Resume) -> None:
         if isinstance(self.flat, CompressedBuffers) and STATE in resume.parts[COMMON_PART]["exchange"]:
             kept = resume.parts[part_of(self.link.rank)][STATE]
-            self.flat.restore(kept["state"], kept["own"])
+            try:
+                self.flat.restore(kept["state"], kept["own"])
+            except (KeyError, ValueError, RuntimeError):
+                if self.replica.layout.tensor == 1:
+                    raise
+                # The automatic plan depends on the batch size and on the version of Weft.
+                self.flat = self._make_buffers()
+                text = "The tensor-parallel plan has changed, so the state of gradient compression is reset."
+                self.replica.ctx.emit("warning", text=text, once=True)
 
     def close(self) -> None:
         self.replica.cleanup.close()

@@ -7,7 +7,7 @@ costs one collective in the forward pass and one in the backward pass.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial, update_wrapper
+from functools import cache, partial, update_wrapper
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -21,7 +21,17 @@ from torch.utils._pytree import tree_leaves, tree_map
 from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, gather_to_plain
 
 SLICES = {"__getitem__", "split", "chunk", "unbind"}
-VIEWS = {*SLICES, "__get__", "t", "transpose", "to", "type_as", "float", "contiguous"}  # __get__ reads a property
+VIEWS = {
+    *SLICES,
+    "__get__",
+    "t",
+    "transpose",
+    "to",
+    "type",
+    "type_as",
+    "float",
+    "contiguous",
+}  # __get__ reads a property
 METADATA = {"size", "dim", "numel", "stride", "data_ptr", "element_size", "is_contiguous", "__len__"}
 
 
@@ -71,10 +81,7 @@ def multiply(product: Product, side: int, dim: int) -> Tensor:
     dims = [term.index(letter) - len(term) if letter in term else None for term in product.subscripts]
     operands = [local_input(product.operands[1 - side], weight, dims[1 - side])]
     operands.insert(side, weight.to_local())
-    output = full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim])
-    if product.bias is not None:
-        output += gather_to_plain(product.bias)
-    return output
+    return full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim], product.bias)
 
 
 def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[str, Any]) -> Tensor:
@@ -107,7 +114,9 @@ def local_input(x: Tensor, weight: DTensor, dim: int | None) -> Any:
     return full.redistribute(placements=[Shard(dim)]).to_local()
 
 
-def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0) -> Tensor:
+def full_output(
+    part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0, bias: Tensor | None = None
+) -> Tensor:
     """Gather the workers' results to ``size`` elements along ``dim``, or sum them if ``dim`` is None."""
     shape = list(part.shape)
     if dim is not None:
@@ -117,10 +126,13 @@ def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int
     parts = DTensor.from_local(
         part.contiguous(), weight.device_mesh, [placement], shape=like.shape, stride=like.stride()
     )
-    output: Tensor = parts.full_tensor()
+    # Autograd forbids in-place changes to the result of full_tensor.
+    output: Tensor = parts.full_tensor().clone(memory_format=torch.contiguous_format)
+    if bias is not None:
+        output += gather_to_plain(bias)
     if output.requires_grad:
         output.register_hook(gather_to_plain)  # the gradient is a DTensor if the output is combined with one
-    return output.clone(memory_format=torch.contiguous_format)  # autograd forbids in-place changes to the original
+    return output
 
 
 class WeightMode(TorchFunctionMode):
@@ -176,5 +188,8 @@ def use_sharded_ops(module: nn.Module, paths: Iterable[str]) -> None:
 
 
 def sharded_forward(module: nn.Module, forward: Any, paths: Iterable[str], /, *args: Any, **kwargs: Any) -> Any:
+    # Gather inputs that are sharded along the sequence. Attention checks whether its inputs are the same object.
+    gather = cache(partial(DTensor.redistribute, placements=[Replicate()]))
+    args = tuple(gather(x) if isinstance(x, DTensor) else x for x in args)
     with ShardedOps(attrgetter(path)(module) for path in paths):  # FSDP replaces the parameters between calls
         return forward(*args, **kwargs)
