@@ -85,6 +85,19 @@ def test_layout_change_drops_the_residual_and_notes_it(
     assert any("the topk error-feedback residual of gradients is dropped" in note for note in notes)
 
 
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_a_changed_tensor_plan_resets_the_residual_and_warns(tmp_path: Path, killed: Path) -> None:
+    shutil.copytree(killed, tmp_path / "run")
+    with pytest.warns(Warning, match="state of gradient compression is reset"):
+        assert weft.resume(tmp_path / "run", task=Replanned()).steps == 10
+
+
+class Replanned(Compressible):
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"blocks.*.up": "unpaired"}
+
+
 @pytest.mark.multiprocess
 def test_transport_change_keeps_the_stages_that_own_residuals(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
