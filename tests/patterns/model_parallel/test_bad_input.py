@@ -441,7 +441,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "pieces": (Of(Row), Sharded(accumulate=13), 2, ConfigError, "accumulate=13 is larger than the local batch size of 12 "),
     # sizes
     "planned": (Planned(lambda: Mlp(15), up="column", down="row"), T2, 2, Incompatible, "tensor=2 cannot split up: its 15 outputs are not divisible by 2. Use another"),
-    "no pair": (Of(lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 1))), T2, 2, Incompatible, "no weight that can be split.*needs the full tensor. Use --pattern sharded"),
+    "no pair": (Of(lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 1))), T2, 2, Incompatible, "no weight that can be split.*by weight_norm.*. Use --pattern sharded"),
     "norm in a plan": (Planned(lambda: Mlp(8, nn.BatchNorm1d(8)), up="column", down="row"), T2, 2, Incompatible, "buffer between.0.running_mean would not be updated.*remove them from the plan"),
     # the sequence
     "no pair in a block": (Of(PairOutside), weft.Tensor(sequence=True), 2, Incompatible, "sequence=true has no effect, because no pair of Linear layers within the blocks"),

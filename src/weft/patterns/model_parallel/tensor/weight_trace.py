@@ -99,7 +99,7 @@ class WeightTrace(WeightMode):
         members = self.modules[self._running[-1]].named_parameters() if self._running else ()
         path = next((path for path, p in members if p is weight.parameter), None)
         if path is None:
-            weight.obstacle = "it is used outside its module, for example in a weight penalty"
+            weight.obstacle = "it is used outside its module, for example by weight_norm or in a weight penalty"
             return
         user = self._running[-1]
         weight.users[user] = path
