@@ -138,6 +138,8 @@ def tensor_parallel_context(facts: TensorFacts | None) -> Iterator[None]:
     """
     with ExitStack() as inside:
         inside.enter_context(implicit_replication())
+        # torch 2.13 cannot compile a linear layer on DTensors with symbolic shapes.
+        inside.enter_context(torch._dynamo.config.patch(automatic_dynamic_shapes=False))
         # The fused inference kernels of nn.TransformerEncoder read the weights without calling the split layers.
         inside.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
         torch.backends.mha.set_fastpath_enabled(False)
