@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
-from weft.patterns.model_parallel.replica.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
+from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.evaluation import evaluating

@@ -21,7 +21,7 @@ from weft.comm.link import Link, T, WrappedLink, all_gather_object
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
-from weft.patterns.model_parallel.replica.dtensors import distributed_like, full_tensor, local
+from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
 from weft.patterns.model_parallel.replica.live_sharding import (
     WeightedGatherLog,
     forget_forward,

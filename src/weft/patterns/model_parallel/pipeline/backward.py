@@ -19,8 +19,8 @@ from torch.distributed.pipelining._backward import (
     stage_backward_weight,
 )
 
+from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.model_parallel.replica.dtensors import full_tensor
 from weft.patterns.model_parallel.torch_functions import tensors_of
 
 

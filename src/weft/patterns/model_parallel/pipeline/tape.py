@@ -24,7 +24,7 @@ from torch._C import DisableTorchFunction
 from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 
 from weft.errors import TaskError
-from weft.patterns.model_parallel.replica.dtensors import full_tensor
+from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs, with_stand_in
 from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.attributes.attribute_state import PLAIN

@@ -13,7 +13,7 @@ from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART, part_of
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
-from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
+from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain_mismatch
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica

@@ -17,7 +17,7 @@ from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.errors import Incompatible
-from weft.patterns.model_parallel.replica.dtensors import full_tensor, local
+from weft.patterns.model_parallel.dtensors import full_tensor, local
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
 from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
 from weft.patterns.training.blocks import outermost, with_own_parameters

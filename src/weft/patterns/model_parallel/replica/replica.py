@@ -20,11 +20,11 @@ from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import PIPELINE, SHARDED, TENSOR
-from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters
+from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
 from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
+from weft.patterns.model_parallel.replica.borrowed_parameters import BorrowedParameters
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
-from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_evaluation import GatherOnDemand
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
 from weft.patterns.model_parallel.replica.fsdp_layout import gather_in_bf16

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 from weft.comm.link import all_gather_object
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.replica.dtensors import (
+from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,
     distributed_like,
     full_tensor,

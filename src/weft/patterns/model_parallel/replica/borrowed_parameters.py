@@ -10,7 +10,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.replica.dtensors import local, placed_like
+from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
 
