@@ -72,6 +72,17 @@ def test_muon_accepts_a_matrix_with_fewer_rows_than_workers():
     prepare(WithMuon(), weft.Sharded(), 2)
 
 
+def test_one_cycle_finds_the_momentum_that_all_optimizers_have():
+    class OneCycle(Regression):
+        def optimizer(self, params):
+            return torch.optim.Adam(params[::2]), AdamW(params[1::2])
+
+        def schedule(self, optimizer, total_steps):
+            return torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps)
+
+    prepare(OneCycle(), weft.AllReduce(), 2)
+
+
 def hooked(optimizer):
     optimizer.register_step_post_hook(lambda *_: None)
     return optimizer

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import copy
+import gc
 import random
+import weakref
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from tests.support.preflight import prepare
@@ -71,7 +74,25 @@ class Counting(nn.Module):
 
 class PythonRandom(nn.Module):
     def forward(self, x):
-        return x * random.random()
+        return x * random.random() * np.random.rand()
+
+
+class OwnGenerator(nn.Module):
+    generator = random.Random(0)
+
+    def forward(self, x):
+        return x * self.generator.random()
+
+
+class TensorAttributes(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.scale = torch.ones(64)
+
+    def forward(self, x):
+        self.logged = x.square().mean()  # no backward pass frees its graph
+        self.scale = self.scale + x.detach().abs().mean(0)
+        return x / self.scale
 
 
 class Of(Regression):
@@ -86,6 +107,8 @@ class Of(Regression):
 def after_two_microbatches(model):
     """Return the gradients and the state. Both forward passes come first, as in a pipeline."""
     torch.manual_seed(0)
+    random.seed(0)
+    np.random.seed(0)
     for loss in [model(torch.randn(size, 6)).square().mean() for size in (5, 4)]:
         loss.backward()
     return {name: p.grad for name, p in model.named_parameters()}, model.state_dict(), model(torch.ones(2, 6))
@@ -96,6 +119,8 @@ LAYERS = {
     "batch norm": partial(nn.BatchNorm1d, 64, momentum=None),
     "spectral norm": lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(64, 64)),
     "counter": Counting,
+    "python random": PythonRandom,
+    "tensor attributes": TensorAttributes,
 }
 
 
@@ -112,6 +137,22 @@ def test_copy_of_a_wrapped_model_equals_the_plain_model(layer, options):
     expected = after_two_microbatches(copy.deepcopy(model))
     wrap_blocks(Regression(), model, options.split())
     torch.testing.assert_close(after_two_microbatches(copy.deepcopy(model)), expected)
+
+
+@pytest.mark.parametrize("layer", [nn.Identity, TensorAttributes])
+def test_earlier_steps_are_freed_without_the_garbage_collector(layer, request):
+    model = Net(layer)
+    wrap_blocks(Regression(), model, ["recompute"])
+    model(torch.ones(2, 6))  # torch's imports in the first call leave reference cycles
+    cached = []
+    model.blocks[0].register_forward_hook(
+        lambda block, args, kwargs, output: cached.append(weakref.ref(kwargs["cache"].items[0])), with_kwargs=True
+    )
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    for _ in range(3):
+        model(torch.ones(2, 6)).sum().backward()
+    assert cached[0]() is None
 
 
 @pytest.mark.full
@@ -151,7 +192,7 @@ def with_compiled_block():
         (lambda: torch.compile(Net(), backend="eager"), weft.AllReduce(recompute=True), "use -o compile=true"),
         (with_compiled_block, weft.Pipeline(), "'blocks.0'.* use -o compile=true"),
         (partial(nn.Linear, 6, 1), weft.AllReduce(compile=True), "model has none"),
-        (partial(Net, PythonRandom), weft.AllReduce(recompute=True), "wrong gradients"),
+        (partial(Net, OwnGenerator), weft.AllReduce(recompute=True), "wrong gradients"),
         (Regression().model, weft.Pipeline(schedule="zbv", recompute=True), "with recompute=true"),
     ],
 )

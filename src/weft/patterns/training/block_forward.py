@@ -6,12 +6,14 @@ The modules stay in place, so parameter names do not change. A block's own hooks
 from __future__ import annotations
 
 import copy
+import random
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
@@ -19,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.blocks import find_blocks
+from weft.patterns.training.rng_state import preserve_host_rng
 from weft.task import Task
 
 
@@ -76,10 +79,12 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
     """
     first = [partial(forward, *args, **kwargs)]
     copies: dict[int, Any] = {}
-    arguments = copy_objects((args, kwargs), copies)
+    arguments = tree_map(partial(copy_object, copies), (args, kwargs))
+    python_rng = random.getstate()
+    numpy_rng = np.random.get_state(legacy=False)
     states = {}
     for module in block.modules():
-        state = {key: value for key, value in vars(module).items() if isinstance(value, PLAIN)}
+        state = {key: value for key, value in vars(module).items() if isinstance(value, (Tensor, *PLAIN))}
         states[module] = cloned(state | {"_buffers": module._buffers})
     # The copies keep tensors alive, such as cached keys. The memory plan counts them through saved-tensor hooks.
     for tensor in filter(torch.is_tensor, tree_leaves([states, *map(vars, copies.values())])):
@@ -88,27 +93,28 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
     def run(*_: Tensor) -> Any:
         if first:
             return first.pop()()
-        with ExitStack() as stack:
+        with preserve_host_rng(), ExitStack() as stack:
+            random.setstate(python_rng)
+            np.random.set_state(numpy_rng)
             for module, state in states.items():
                 stack.enter_context(patch.dict(vars(module), cloned(state)))
-            args, kwargs = copy_objects(arguments, {})
+            args, kwargs = tree_map(partial(copy_object, {}), arguments)
             return forward(*args, **kwargs)
 
     return run
 
 
-cloned = partial(tree_map_only, Tensor, torch.clone)
+def cloned(tree: Any) -> Any:
+    """Clone tensors without their graphs, which would keep all earlier steps alive."""
+    with torch._C.DisableTorchFunction():  # these calls are not part of the model
+        return tree_map_only(Tensor, lambda each: each.detach().requires_grad_(each.requires_grad).clone(), tree)
 
 
-def copy_objects(tree: Any, copies: dict[int, Any]) -> Any:
+def copy_object(copies: dict[int, Any], value: Any) -> Any:
     """Return a deep copy that shares tensors, modules and functions. ``copies`` collects the copied objects by ID."""
-
-    def copy_leaf(leaf: Any) -> Any:
-        if isinstance(leaf, Tensor) or callable(leaf) or not hasattr(leaf, "__dict__"):
-            return leaf
-        if id(leaf) not in copies:
-            twin = copies[id(leaf)] = copy.copy(leaf)
-            vars(twin).update(tree_map(copy_leaf, vars(leaf)))
-        return copies[id(leaf)]
-
-    return tree_map(copy_leaf, tree)
+    if isinstance(value, Tensor) or callable(value) or not hasattr(value, "__dict__"):
+        return value
+    if id(value) not in copies:
+        twin = copies[id(value)] = copy.copy(value)
+        vars(twin).update(tree_map(partial(copy_object, copies), vars(value)))
+    return copies[id(value)]

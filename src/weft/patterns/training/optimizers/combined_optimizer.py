@@ -31,6 +31,8 @@ class CombinedOptimizer(Optimizer):
             ) from error
         for part in parts:
             self.state.update(part.state)
+        # Schedulers read these, for example to choose between momentum and betas.
+        self.defaults = {k: v for k, v in parts[0].defaults.items() if all(k in part.defaults for part in parts)}
         self.parts = parts
         self._share()
 
