@@ -83,6 +83,17 @@ def test_one_cycle_finds_the_momentum_that_all_optimizers_have():
     prepare(OneCycle(), weft.AllReduce(), 2)
 
 
+class OwnState(SGD):
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
+class Nesting(SGD):
+    def __init__(self, params):
+        super().__init__(params)
+        self.inner = AdamW(params)
+
+
 def hooked(optimizer):
     optimizer.register_step_post_hook(lambda *_: None)
     return optimizer
@@ -95,6 +106,8 @@ def hooked(optimizer):
         (lambda params: [SGD(params), None], "returned list"),
         (lambda params: [SGD(params), SGD(params[:1])], "only one of them"),
         (lambda params: [SGD(params[1:]), hooked(SGD(params[:1]))], "step hooks"),
+        (lambda params: [SGD(params[1:]), OwnState(params[:1])], "own load_state_dict"),
+        (lambda params: [SGD(params[1:]), Nesting(params[:1])], "nested optimizer"),
     ],
 )
 def test_invalid_combinations_are_rejected(monkeypatch, make, message):

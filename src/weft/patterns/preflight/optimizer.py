@@ -22,7 +22,7 @@ from weft.patterns.training.compressed_buffers import momentum_of, set_momentum
 from weft.patterns.training.evaluation import has_modes
 from weft.patterns.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks
-from weft.patterns.training.optimizers.optimizer_state import custom_entries
+from weft.patterns.training.optimizers.optimizer_state import custom_entries, inner_optimizers
 from weft.patterns.training.parameter_replacement import foreign_parameters_message
 from weft.patterns.training.parameters import describe_foreign_parameter
 from weft.task import Parameters, Task
@@ -40,10 +40,11 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
             "be saved. Call super().__init__(params, defaults) in its __init__."
         )
     for part in optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ():
-        if has_hooks(part) or has_modes(part):
+        has_own_state = type(part).load_state_dict is not torch.optim.Optimizer.load_state_dict
+        if has_hooks(part) or has_modes(part) or has_own_state or inner_optimizers(part):
             raise TaskError(
-                f"{type(part).__name__} has step hooks or train() and eval() modes, which Weft supports only for a "
-                "single optimizer. Remove them, or return one optimizer with several parameter groups."
+                f"{type(part).__name__} has step hooks, train() and eval() modes, its own load_state_dict or a nested "
+                "optimizer, which Weft supports only for a single optimizer. Return one with several parameter groups."
             )
     given = {id(p) for p in params.values()}
     held = [p for g in optimizer.param_groups for p in g["params"]]
