@@ -72,6 +72,28 @@ def test_muon_accepts_a_matrix_with_fewer_rows_than_workers():
     prepare(WithMuon(), weft.Sharded(), 2)
 
 
+def test_one_cycle_finds_the_momentum_that_all_optimizers_have():
+    class OneCycle(Regression):
+        def optimizer(self, params):
+            return torch.optim.Adam(params[::2]), AdamW(params[1::2])
+
+        def schedule(self, optimizer, total_steps):
+            return torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps)
+
+    prepare(OneCycle(), weft.AllReduce(), 2)
+
+
+class OwnState(SGD):
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
+class Nesting(SGD):
+    def __init__(self, params):
+        super().__init__(params)
+        self.inner = AdamW(params)
+
+
 def hooked(optimizer):
     optimizer.register_step_post_hook(lambda *_: None)
     return optimizer
@@ -84,6 +106,8 @@ def hooked(optimizer):
         (lambda params: [SGD(params), None], "returned list"),
         (lambda params: [SGD(params), SGD(params[:1])], "only one of them"),
         (lambda params: [SGD(params[1:]), hooked(SGD(params[:1]))], "step hooks"),
+        (lambda params: [SGD(params[1:]), OwnState(params[:1])], "own load_state_dict"),
+        (lambda params: [SGD(params[1:]), Nesting(params[:1])], "nested optimizer"),
     ],
 )
 def test_invalid_combinations_are_rejected(monkeypatch, make, message):
