@@ -71,6 +71,33 @@ def experts(compute):
     return Layer(compute, up=weight(3, 41, WIDTH), down=weight(3, WIDTH, 41))
 
 
+def derivative(inner):
+    @torch.inference_mode(False)
+    def compute(m, x):
+        x = x.clone().requires_grad_()
+        return torch.autograd.grad(m.inner(x).square().sum(), x, create_graph=True)[0]
+
+    return Layer(compute, inner=inner)
+
+
+class CustomProduct(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, matrix):
+        ctx.save_for_backward(x, matrix)
+        return x @ matrix
+
+    @staticmethod
+    def backward(ctx, grad):
+        x, matrix = ctx.saved_tensors
+        return grad @ matrix.T, x.flatten(0, 1).T @ grad.flatten(0, 1)
+
+
+def clipped(m, x):
+    if x.dtype == torch.float64:  # a branch that the trace does not see
+        m.matrix.detach().clamp_(-0.1, 0.1)
+    return x @ m.matrix
+
+
 #: A builder for each layer, and the styles of its modules.
 LAYERS = {
     "attention": (lambda: attention(2), "column column column row"),
@@ -98,6 +125,12 @@ LAYERS = {
         ),
         "unpaired",
     ),
+    "second derivative": (
+        lambda: derivative(derivative(nn.Sequential(nn.Linear(WIDTH, 48), nn.Tanh(), nn.Linear(48, WIDTH)))),
+        "unpaired unpaired",
+    ),
+    "custom backward": (lambda: Layer(lambda m, x: CustomProduct.apply(x, m.matrix), matrix=weight(WIDTH, WIDTH)), ""),
+    "clipped": (lambda: Layer(clipped, matrix=weight(WIDTH, WIDTH)), "unpaired"),
     "convolution": (lambda: nn.Conv1d(10, 10, 401, padding="same"), ""),
 }
 

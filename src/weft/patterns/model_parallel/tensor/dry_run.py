@@ -184,7 +184,9 @@ class TensorParallelTrial:
 
         Such gradients may need to be combined across workers after the backward pass.
         """
-        params = self.model.named_parameters()
+        params = list(self.model.named_parameters())
+        if any(isinstance(p, DTensor) and type(p.grad) is torch.Tensor for _, p in params):
+            raise RuntimeError("a custom backward pass returns an unsharded gradient")
         return [n for n, p in params if isinstance(p.grad, DTensor) and not isinstance(p, DTensor)]
 
     def complete_gradients(self, peers: SimulatedPeers) -> None:

@@ -33,6 +33,7 @@ from weft.task import Task
 # Outside a pair, a weight needs collectives of its own, so it is split only if it is large. Its share of the model
 # includes its counterparts in the other blocks.
 MIN_NUMEL = 1024
+LARGE_NUMEL = 4_000_000
 MIN_SHARE = 0.01
 MIN_VOCABULARY_SHARE = 0.05
 
@@ -256,7 +257,7 @@ class Planner:
             if weight.tables or head in weight.users:
                 is_large = share >= MIN_VOCABULARY_SHARE or numel >= 2 * weight.output_numel
             else:
-                is_large = share >= MIN_SHARE
+                is_large = share >= MIN_SHARE or numel >= LARGE_NUMEL
             if weight.obstacle or not weight.users:
                 self.reasons[weight] = weight.obstacle or "the trial step did not use it"
             elif any(map(self.contains_blocks, weight.users)):  # a pipeline runs that code on several stages

@@ -52,7 +52,8 @@ def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
         return tuple(as_replicated(each, mesh) for each in value)
     if not isinstance(value, Tensor) or isinstance(value, DTensor) or not value.is_floating_point():
         return value
-    return DTensor.from_local(value, mesh, [Replicate()], run_check=False)
+    # from_local would combine the gradients too, but with wrong second derivatives.
+    return DTensor.from_local(value, mesh).redistribute(placements=[Replicate()])
 
 
 def gather_to_plain(value: Any) -> Any:

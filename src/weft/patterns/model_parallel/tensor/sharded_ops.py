@@ -18,20 +18,12 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.overrides import TorchFunctionMode, redispatch_function
 from torch.utils._pytree import tree_leaves, tree_map
 
-from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, gather_to_plain
+from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
+from weft.patterns.model_parallel.tensor.sequence_parallel import gather_to_plain
 
 SLICES = {"__getitem__", "split", "chunk", "unbind"}
-VIEWS = {
-    *SLICES,
-    "__get__",
-    "t",
-    "transpose",
-    "to",
-    "type",
-    "type_as",
-    "float",
-    "contiguous",
-}  # __get__ reads a property
+# __get__ reads a property.
+VIEWS = {*SLICES, "__get__", "t", "transpose", "to", "type", "type_as", "float", "contiguous", "detach"}
 METADATA = {"size", "dim", "numel", "stride", "data_ptr", "element_size", "is_contiguous", "__len__"}
 
 
@@ -81,7 +73,12 @@ def multiply(product: Product, side: int, dim: int) -> Tensor:
     dims = [term.index(letter) - len(term) if letter in term else None for term in product.subscripts]
     operands = [local_input(product.operands[1 - side], weight, dims[1 - side])]
     operands.insert(side, weight.to_local())
-    return full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim], product.bias)
+    output = full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim])
+    if product.bias is not None:
+        output += gather_to_plain(product.bias)
+    if output.requires_grad:
+        output.register_hook(gather_to_plain)  # so that the bias gets a plain gradient
+    return output
 
 
 def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[str, Any]) -> Tensor:
@@ -106,33 +103,43 @@ def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[
     return full_output(found.masked_fill(is_remote.unsqueeze(-1), 0), table)
 
 
-def local_input(x: Tensor, weight: DTensor, dim: int | None) -> Any:
+class Exchange(torch.autograd.Function):
+    """Converts a full tensor to this worker's part, or back. Each direction is the gradient of the other.
+
+    Differentiating DTensor's own conversions more than once gives wrong results.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, mesh: Any, dim: int | None, size: int, to_full: bool) -> Any:
+        ctx.inverse = (mesh, dim, dim and x.shape[dim], not to_full)
+        if not to_full:
+            return x if dim is None else DTensor.from_local(x, mesh).redistribute(mesh, [Shard(dim)]).to_local()
+        shape = list(x.shape)
+        if dim is not None:
+            shape[dim] = size
+        like = torch.empty(shape, device="meta")
+        placement = Partial() if dim is None else Shard(dim)
+        parts = DTensor.from_local(x.contiguous(), mesh, [placement], shape=like.shape, stride=like.stride())
+        # Autograd forbids in-place changes to the result of full_tensor.
+        return parts.full_tensor().clone(memory_format=torch.contiguous_format)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        # The gradient is a DTensor if the output is combined with one.
+        return exchange(gather_to_plain(grad), *ctx.inverse), None, None, None, None
+
+
+exchange: Callable[..., Tensor] = Exchange.apply
+
+
+def local_input(x: Tensor, weight: DTensor, dim: int | None) -> Tensor:
     """Return this worker's shard of ``x`` along ``dim``. For None, return all of ``x``, and all-reduce its gradient."""
-    full = as_replicated(gather_to_plain(x), weight.device_mesh)
-    if dim is None:
-        return full.to_local(grad_placements=[Partial()])
-    return full.redistribute(placements=[Shard(dim)]).to_local()
+    return exchange(gather_to_plain(x), weight.device_mesh, dim, 0, False)
 
 
-def full_output(
-    part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0, bias: Tensor | None = None
-) -> Tensor:
+def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0) -> Tensor:
     """Gather the workers' results to ``size`` elements along ``dim``, or sum them if ``dim`` is None."""
-    shape = list(part.shape)
-    if dim is not None:
-        shape[dim] = size
-    like = torch.empty(shape, device="meta")
-    placement = Partial() if dim is None else Shard(dim)
-    parts = DTensor.from_local(
-        part.contiguous(), weight.device_mesh, [placement], shape=like.shape, stride=like.stride()
-    )
-    # Autograd forbids in-place changes to the result of full_tensor.
-    output: Tensor = parts.full_tensor().clone(memory_format=torch.contiguous_format)
-    if bias is not None:
-        output += gather_to_plain(bias)
-    if output.requires_grad:
-        output.register_hook(gather_to_plain)  # the gradient is a DTensor if the output is combined with one
-    return output
+    return exchange(part, weight.device_mesh, dim, size, True)
 
 
 class WeightMode(TorchFunctionMode):
@@ -164,8 +171,10 @@ class ShardedOps(WeightMode):
         if self.weights.keys().isdisjoint(map(id, tree_leaves((args, kwargs)))):
             return func(*args, **kwargs)
         name = func.__name__
-        is_in_place = name.startswith("__set") or (name.endswith("_") and not name.endswith("__"))
-        if args and id(args[0]) in self.weights and (name in VIEWS or name in METADATA or is_in_place):
+        if name.startswith("__set") or (name.endswith("_") and not name.endswith("__")):
+            with ForbidWritesToCopies():  # type: ignore[no-untyped-call]
+                return func(*args, **kwargs)
+        if name in VIEWS or name in METADATA:
             output = func(*args, **kwargs)
             self.weights.update({id(view): view for view in tree_leaves(output) if isinstance(view, DTensor)})
             return output
