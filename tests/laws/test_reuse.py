@@ -118,5 +118,5 @@ def test_reused_checkpointed_blocks_equal_one_process(tmp_path: Path, task: type
 
 
 def test_pipeline_rejects_reused_blocks_before_training() -> None:
-    with pytest.raises(TaskError, match="a pipeline needs"):
+    with pytest.raises(TaskError, match="cannot be split into 2 stages.*checkpoint"):
         prepare(Reused(), Pipeline(), workers=2)

@@ -405,10 +405,10 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "one worker": (Of(Centred), weft.Tensor(sequence=True), 1, Incompatible, "sequence=true needs more than one worker. Use --workers 2"),
     # blocks
     "no blocks": (Of(lambda: nn.Linear(6, 1)), P2, 2, Incompatible, "has no blocks that run in sequence.* Define blocks"),
-    "twice": (Of(Twice), P2, 2, Incompatible, "after block 'blocks.3', because the block runs 2 times.*blocks.model."),
+    "twice": (Of(Twice), P2, 2, TaskError, "after block 'blocks.3', because the block runs 2 times.*blocks.model."),
     # in place
     "the batch": (Of(ScalesBatch), P2, 2, TaskError, r"modifies its batch in place \(clamp_\)"),
-    "a buffer": (Of(KeepsMean), P2, 3, Incompatible, "into 3 stages.*buffer 'seen' changes in training and is used on both sides"),
+    "a buffer": (Of(KeepsMean), P2, 3, TaskError, "into 3 stages.*buffer 'seen' changes in training and is used on both sides"),
     # what cannot be in parts
     "a single number": (Of(WithScale), Sharded(), 2, Incompatible, r"Parameter 'scale' of Of's model is a scalar.*Give it one"),
     "parts alone": (CallsParts(lambda: nn.ModuleList([nn.Linear(6, 4), nn.Linear(4, 1)])), Sharded(), 2, Incompatible, r"ModuleList.* never model\(...\) itself.*the model's forward"),

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from weft.errors import Incompatible
+from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun
@@ -107,7 +107,7 @@ def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, st
     who = f"{type(task).__name__}'s model"
     if invalid and num_items < workers:
         name = next(reversed(invalid))
-        raise Incompatible(
+        raise TaskError(
             f"{who} cannot be split into {workers} stages. No stage can end after block {name!r}, because "
             f"{invalid[name]}. Return other modules from the task's blocks(model), or use --pattern sharded."
         )

@@ -37,6 +37,7 @@ class DryRun:
         self.staged = staged
         self.uses = uses
         self.call = call
+        self._is_in_backward = False
         self.values, self.gradients = self._run([])
 
     def invalid_boundaries(self) -> dict[str, str]:
@@ -54,6 +55,8 @@ class DryRun:
         except torch.OutOfMemoryError:
             raise
         except Exception as error:  # the task's code can raise anything in a replay
+            if self._is_in_backward:
+                return "the backward pass fails in stages, as it does if an activation checkpoint spans the boundary"
             return f"the task fails in stages ({type(error).__name__}: {one_line(error).partition('. ')[0]})"
         if not torch.allclose(values, self.values, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
             return "the result differs in stages, as it does if the task keeps state between calls"
@@ -73,6 +76,7 @@ class DryRun:
         staged = self.staged
         staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
         staged.model.zero_grad()
+        self._is_in_backward = False
         received = None
         passes = []
         with self.call.on(staged.model) as code, torch.random.fork_rng(devices=[]):
@@ -83,6 +87,7 @@ class DryRun:
                 if isinstance(result, Boundary):
                     sent = [t.clone(memory_format=torch.contiguous_format) for t in result.to_message()]
                     received = Boundary.from_message(sent, staged.device)
+            self._is_in_backward = self.call.is_training
             grads = [torch.ones_like(loss) for loss in needing_gradients(result)]
             for items, inputs, outputs in reversed(passes) if self.call.is_training else ():
                 with self._holding(items):
