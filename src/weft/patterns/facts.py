@@ -104,7 +104,7 @@ class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataFlow(msgspec.Struct, kw_only=True):
-    """What crosses the boundaries of a pipeline besides the blocks' outputs (see model_parallel/pipeline/tape.py)."""
+    """The dependencies between pipeline stages other than block outputs (see model_parallel/pipeline/tape.py)."""
 
     live: dict[str, int] = {}  # the last item that needs a tensor, by "item/call/repetition/index in the result"
     opened: set[str] = set()  # the open modules, with "*" for indices, and parameters that all stages write to

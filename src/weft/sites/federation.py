@@ -80,9 +80,8 @@ class Federation:
         self.quorum = quorum_of(pattern, len(names), quorum)
         self.model = make_model(task, seed, dtype)
         self.params = trainable(self.model)
-        self.optimizer = build_optimizer(
-            task, Parameters(self.params)
-        )  # never steps, but holds the sites' hyperparameters
+        # This optimizer never steps, but holds the sites' hyperparameters.
+        self.optimizer = build_optimizer(task, Parameters(self.params))
         self.optimizer._opt_called = True  # type: ignore[attr-defined]  # or the scheduler would warn about that
         self.schedule = make_schedule(task, self.optimizer, pattern.rounds, schedule_metric)
         options = {name: value for name, value in registry.options_of(pattern).items() if name != "sites"}

@@ -23,7 +23,7 @@ from weft.patterns.training.precision import without_compilation
 
 
 def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool) -> Facts:
-    """Return ``facts`` with those parameters, and with the activations of ``share`` examples without their copies."""
+    """Add the parameters to gather in bfloat16 to ``facts``, and update the activation size for ``share`` examples."""
     model = tried.model
     abridgement = Abridgement.of(model)
     is_only_cast: dict[int, bool] = {}  # by storage, which a parameter shares with its views

@@ -24,7 +24,7 @@ from weft.patterns.model_parallel.parameter_checks import (
 )
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches, worthwhile_microbatches
-from weft.patterns.model_parallel.pipeline.stage_runner import kind_of, min_microbatch_size
+from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
@@ -33,7 +33,7 @@ from weft.patterns.model_parallel.trial_model import SplitModelBuilder
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.block_forward import BlockForward
-from weft.patterns.training.blocks import find_blocks
+from weft.patterns.training.blocks import find_blocks, kind_of
 from weft.patterns.training.evaluation import first_evaluation
 from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
 from weft.patterns.training.precision import full_precision

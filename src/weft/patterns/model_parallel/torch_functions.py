@@ -1,4 +1,4 @@
-"""What torch's functions read of their arguments, for the modes that intercept them."""
+"""A classification of torch functions by whether they read a tensor's values or only its metadata."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from weft.errors import TaskError
+from weft.patterns.facts import summarize_names
 from weft.task import Task
 
 EXAMPLE = """    def blocks(self, model):
@@ -109,3 +110,8 @@ def shared_parameter(blocks: dict[str, nn.Module]) -> tuple[str, str, str] | Non
             if owner.setdefault(id(p), (block_name, name))[0] != block_name:
                 return f"{block_name}.{name}", owner[id(p)][0], block_name
     return None
+
+
+def kind_of(name: str) -> str:
+    """Return the name that a module shares with its counterparts in the other blocks."""
+    return summarize_names([f".{name}"])

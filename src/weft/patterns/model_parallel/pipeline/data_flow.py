@@ -18,12 +18,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.errors import TaskError
 from weft.patterns.facts import DataFlow
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, kind_of
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.activation_memory import version_of
 from weft.patterns.training.attributes.attribute_state import PLAIN
+from weft.patterns.training.blocks import kind_of
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 
@@ -48,7 +49,7 @@ class TaskCall(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """Where a tensor, a storage or an attribute was created."""
+    """The item and the module call that created a tensor, a storage or an attribute."""
 
     item: int
     module: str = ""  # the module that was running as one call on the tape
@@ -96,7 +97,7 @@ class DataFlowTracer(Tape):
     def call_module(self, name: str, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Call the module with views of its inputs, and return views of its results.
 
-        Other code then meets the module's own tensors only if they escape, for example through a hook.
+        Other code then sees the module's internal tensors only if they escape, for example through a hook.
         """
         leaves = tree_leaves((args, kwargs))
         inputs = tensors_of(leaves)
@@ -247,7 +248,7 @@ def trace_data_flow(
 
 
 def extend_to_skipped_blocks(staged: StagedModel, uses: dict[str, list[int]]) -> None:
-    """Give the blocks that an abridged model skips the data flow of the blocks that stand for them."""
+    """Copy the data flow of each representative block to the blocks that the abridged model skips."""
     abridgement = Abridgement.of(staged.model)
     names = [*staged.names, ""]
     for key in list(staged.flow.live):

@@ -74,11 +74,8 @@ def learn(
                 continue
             for call in evaluations:
                 why_not_staged = why_not_staged or DryRun(staged, uses, call).why_not()
-            for name in filter(staged.is_open, [*tensor.styles, *tensor.entered] if tensor else ()):
-                raise Incompatible(
-                    f"Module {name!r} passes on more than its result, for example through a hook, so it cannot be "
-                    "both tensor-parallel and in a pipeline. Use only one of the two."
-                )
+            if tensor is not None:
+                check_tensor_parallel_modules(staged, tensor)
             items, unsplit = profile(staged, batch, uses, split, beside)
             extend_to_skipped_blocks(staged, uses)
         return PipelineFacts(
@@ -101,6 +98,15 @@ def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
             hooks.enter_context(block.register_forward_hook(lambda *_, name=name: runs.update([name])))
         code()
     return {name: runs[name] for name in (*runs, *blocks)}
+
+
+def check_tensor_parallel_modules(staged: StagedModel, tensor: TensorFacts) -> None:
+    for name in (*tensor.styles, *tensor.entered):
+        if staged.is_open(name):
+            raise Incompatible(
+                f"Module {name!r} cannot use both tensor and pipeline parallelism, because other code reads its "
+                "intermediate tensors, for example through a hook. Use only one of the two."
+            )
 
 
 def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str]) -> None:

@@ -49,7 +49,7 @@ class DryRun:
         return {name: reason for name, reason in reasons.items() if reason} or dict.fromkeys(reasons, why)
 
     def why_not(self, *cuts: int) -> str:
-        """Return what goes wrong if stages begin at the items ``cuts``, or at every item. Empty means nothing."""
+        """Return why stages cannot begin at the items ``cuts`` (by default, every item), or an empty string."""
         try:
             values, gradients = self._run(cuts or range(1, self.staged.num_items))
         except torch.OutOfMemoryError:

@@ -18,9 +18,11 @@ import torch
 from torch import nn
 
 from weft.errors import TaskError
-from weft.patterns.facts import DataFlow, summarize_names
+from weft.patterns.facts import DataFlow
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of
+from weft.patterns.training.blocks import kind_of
+from weft.patterns.training.precision import without_compilation
 from weft.patterns.training.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.task import Task
 
@@ -108,7 +110,7 @@ class StagedModel:
             return self.compute(k, call, args, kwargs)
 
         if is_open:
-            with torch.compiler.set_stance("force_eager"):  # the tape must see every operation
+            with without_compilation():  # the tape must see every operation
                 output = compute(*args, **kwargs)
         else:
             output = self._call_module(self.names[k], self.blocks[k], compute, *args, **kwargs)
@@ -155,11 +157,6 @@ class StagedModel:
             f"{type(self.task).__name__} {verb} block {self.names[k]!r}. A pipeline needs each block to run once per "
             "call, in a fixed order. Leave it out of the task's blocks(model), or use --pattern sharded."
         )
-
-
-def kind_of(name: str) -> str:
-    """Return the name that a module shares with its counterparts in the other blocks."""
-    return summarize_names([f".{name}"])
 
 
 def call_directly(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:

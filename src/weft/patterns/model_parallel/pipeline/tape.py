@@ -2,9 +2,9 @@
 
 A tensor is *learned* if it depends on a parameter. A stage records each call that involves learned tensors, with the
 shapes and the Python values that it returned. Later stages replay those calls. Each returns a received tensor if it is
-still needed (*live*), and a meta tensor otherwise. Other operations, as for masks, run in every stage.
+still needed (*live*), and a meta tensor otherwise. All other operations run in every stage.
 
-A module is one call on the tape, unless it is *open*: other code sees more of its work than its result.
+A module is one call on the tape, unless it is *open*: it has side effects, or its intermediate tensors escape.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CONTAINERS = {kind.__name__: kind for kind in (tuple, list, dict, torch.Size, *t
 
 
 class Boundary(NamedTuple):
-    """What a stage hands on: the calls so far, and the live tensors by number, its block's output first."""
+    """The output of a stage: the recorded calls, and the live tensors by number. The block's output comes first."""
 
     calls: list[Any]
     tensors: dict[int, Tensor]
@@ -101,7 +101,7 @@ class Tape(TorchFunctionMode):
             raise self._diverged(f"{name} needs a tensor that this stage does not have")
         if self.in_module:
             return run()
-        # A replayed call draws no random numbers, so the generator is out of step until the next item.
+        # A replayed call samples no random numbers, so the generator is out of sync until the next item.
         if not (any(hasattr(t, LEARNED) for t in inputs) or (self._counts and RANDOM.search(name))):
             return run()
         result = self._call(name, run, inputs)
@@ -131,7 +131,7 @@ class Tape(TorchFunctionMode):
         return self._call(name.rpartition(".")[2], run, inputs)
 
     def begin_block(self, inputs: list[Tensor]) -> None:
-        """Give the block's inputs keys that hold even if another batch computes them with other calls."""
+        """Assign keys to the block's inputs that do not depend on the operations that computed them."""
         self._offer(f"{BLOCK}input", list(filter(self._owns, inputs)))
 
     def end_item(self, output: Any) -> None:
@@ -169,7 +169,9 @@ class Tape(TorchFunctionMode):
 
     def _note_write(self, name: str, target: Tensor) -> None:
         """Make a tensor learned once learned values are written to it, as in ``total += loss``."""
-        for tensor in tensors_of([target._base, target]) if not self._owns(target) else ():
+        if self._owns(target):
+            return
+        for tensor in tensors_of([target._base, target]):
             if not self._owns(tensor) and getattr(tensor, LEARNED, None) != STATE:
                 number = next(self._tensor_numbers)
                 if number in self.received.tensors:

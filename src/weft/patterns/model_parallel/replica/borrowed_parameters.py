@@ -1,4 +1,4 @@
-"""Evaluation that does not pass through the stages once, such as text generation."""
+"""Pipeline evaluation for tasks that need more than one forward pass, such as text generation."""
 
 from __future__ import annotations
 

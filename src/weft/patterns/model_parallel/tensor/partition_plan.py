@@ -27,7 +27,7 @@ from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
 from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
 from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.blocks import find_blocks
+from weft.patterns.training.blocks import find_blocks, kind_of
 from weft.task import Task
 
 # Outside a pair, a weight needs collectives of its own, so it is split only if it is large. Its share of the model
@@ -358,8 +358,3 @@ def split_of(module: str, style: str, weight: Weight) -> Split:
         # The activations on the sharded side are gathered, which costs half as much as the other side's all-reduce.
         dim = max(range(len(shape))[-2:], key=shape.__getitem__)
     return Split(module, style, weight, dim)
-
-
-def kind_of(name: str) -> str:
-    """Replace indices with wildcards, so that "blocks.3.up" becomes "blocks.*.up"."""
-    return ".".join("*" if part.isdigit() else part for part in name.split("."))

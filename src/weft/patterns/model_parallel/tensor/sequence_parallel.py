@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 from weft.errors import Incompatible
+from weft.patterns.model_parallel.dtensors import full_tensor
 
 aten = torch.ops.aten
 
@@ -39,7 +40,7 @@ def install_sequence_hooks(model: nn.Module, blocks: Iterable[str], ends: Iterab
             with_kwargs=True,
         )
     for name in ends:
-        modules[name].register_forward_hook(lambda module, args, output: tree_map(gather_to_plain, output))
+        modules[name].register_forward_hook(lambda module, args, output: tree_map(full_tensor, output))
 
 
 def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
@@ -54,11 +55,6 @@ def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
         return value
     # from_local would combine the gradients too, but with wrong second derivatives.
     return DTensor.from_local(value, mesh).redistribute(placements=[Replicate()])
-
-
-def gather_to_plain(value: Any) -> Any:
-    """Gather a DTensor into a plain tensor on every worker. Return any other value unchanged."""
-    return value.full_tensor() if isinstance(value, DTensor) else value
 
 
 #: Operations that treat each sequence position independently, in addition to those that PyTorch tags as pointwise.

@@ -18,8 +18,8 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.overrides import TorchFunctionMode, redispatch_function
 from torch.utils._pytree import tree_leaves, tree_map
 
+from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
-from weft.patterns.model_parallel.tensor.sequence_parallel import gather_to_plain
 
 SLICES = {"__getitem__", "split", "chunk", "unbind"}
 # __get__ reads a property.
@@ -75,9 +75,9 @@ def multiply(product: Product, side: int, dim: int) -> Tensor:
     operands.insert(side, weight.to_local())
     output = full_output(product.multiply(*operands), weight, dims[2], weight.shape[dim])
     if product.bias is not None:
-        output += gather_to_plain(product.bias)
+        output += full_tensor(product.bias)
     if output.requires_grad:
-        output.register_hook(gather_to_plain)  # so that the bias gets a plain gradient
+        output.register_hook(full_tensor)  # so that the bias gets a plain gradient
     return output
 
 
@@ -126,7 +126,7 @@ class Exchange(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         # The gradient is a DTensor if the output is combined with one.
-        return exchange(gather_to_plain(grad), *ctx.inverse), None, None, None, None
+        return exchange(full_tensor(grad), *ctx.inverse), None, None, None, None
 
 
 exchange: Callable[..., Tensor] = Exchange.apply
@@ -134,7 +134,7 @@ exchange: Callable[..., Tensor] = Exchange.apply
 
 def local_input(x: Tensor, weight: DTensor, dim: int | None) -> Tensor:
     """Return this worker's shard of ``x`` along ``dim``. For None, return all of ``x``, and all-reduce its gradient."""
-    return exchange(gather_to_plain(x), weight.device_mesh, dim, 0, False)
+    return exchange(full_tensor(x), weight.device_mesh, dim, 0, False)
 
 
 def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int = 0) -> Tensor:
@@ -185,8 +185,8 @@ class ShardedOps(WeightMode):
         if is_lookup(func, kwargs):
             dim = self.sharded_dim(args[1])
             if dim == -1 or (dim and func is F.embedding):
-                return look_up(func, gather_to_plain(args[0]), args[1], dim, kwargs)
-        return func(*tree_map(gather_to_plain, args), **tree_map(gather_to_plain, kwargs))
+                return look_up(func, full_tensor(args[0]), args[1], dim, kwargs)
+        return func(*tree_map(full_tensor, args), **tree_map(full_tensor, kwargs))
 
 
 def use_sharded_ops(module: nn.Module, paths: Iterable[str]) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from weft.patterns.model_parallel.tensor.sharded_ops import SLICES, VIEWS, WeightMode, as_product, is_lookup
+from weft.patterns.model_parallel.torch_functions import tensors_of
 
 
 @dataclass(eq=False)
@@ -75,11 +75,11 @@ class WeightTrace(WeightMode):
     def handle(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         output = func(*args, **kwargs)
         name = func.__name__
-        outputs = tensors_in(args[0] if name == "__setitem__" else output)
+        outputs = tensors_of(args[0] if name == "__setitem__" else output)
         if not outputs:
             return output
         # x.type_as(y) and similar calls do not read the values of y.
-        inputs = tensors_in(args[:1] if name == "to" or name.endswith("_as") else (args, kwargs))
+        inputs = tensors_of(args[:1] if name == "to" or name.endswith("_as") else (args, kwargs))
         sources = {source for tensor in inputs for source in self._sources.get(tensor, ())}
         self._sources.update(dict.fromkeys(outputs, sources))
         for tensor in inputs:
@@ -127,7 +127,3 @@ class WeightTrace(WeightMode):
             is_exclusive = all(other is columns or other.isdisjoint(columns) for other in consumers)
             if columns and is_exclusive and columns.isdisjoint(rows):
                 yield [name for name in self.linears if name in columns], rows
-
-
-def tensors_in(value: Any) -> list[Tensor]:
-    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
