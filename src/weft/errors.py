@@ -163,6 +163,8 @@ class MemberFailed(WeftError):
         signal: The signal that killed the process, or 0.
     """
 
+    failure: Any = None  # the ``Failure`` of a preflight, for the failure policy
+
     def __init__(
         self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "", signal: int = 0
     ) -> None:

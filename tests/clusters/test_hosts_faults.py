@@ -61,7 +61,7 @@ def test_a_rebooted_host_is_taken_back(hosts, pattern):
     assert_clean(*hosts)
 
 
-def test_a_host_that_returns_without_its_data_is_left_out(hosts):
+def test_a_host_that_returns_without_its_data_is_taken_back_once_it_has_it(hosts):
     a, _, c = hosts
     for host in hosts:
         host.path("data").touch()
@@ -70,11 +70,74 @@ def test_a_host_that_returns_without_its_data_is_left_out(hosts):
     run.wait_until(lambda: run.events("resized"))
     c.boot()
     c.connect(True)
-    run.wait_until(lambda: len(run.events("resized")) > 2)
-    assert "data" in run.events("failed")[-1]["cause"]
+    run.wait_until(lambda: any("Host c is not ready" in each["text"] for each in run.events("warning")))
+    run.train()
+    c.path("data").touch()
+    run.wait_until(lambda: len(run.events("resized")) > 1)
+    assert len(run.events("failed")) == 1
     run.finish()
-    assert [each["workers"] for each in run.events("resized")] == [2, 3, 2]
+    assert [each["workers"] for each in run.events("resized")] == [2, 3]
     assert_undisturbed(run.folder)
+
+
+def add_to_loss(host, statement):
+    """Make the task execute ``statement`` on the hosts that have the file ``odd``. It may change ``loss``."""
+    with host.path("task.py").open("a") as file:
+        file.write(f"""
+import os
+
+def odd_loss(self, model, batch, original=Portable.loss):
+    loss = original(self, model, batch)
+    if os.path.exists("odd"):
+        {statement}
+    return loss
+
+Portable.loss = odd_loss
+""")
+
+
+CRASH = "os.kill(os.getpid(), 7)"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "names", "left"), [("allreduce", "a,b,c", 2), ("mesh -o data=2 -o tensor=2", "a:2,b,c", 2)]
+)
+def test_the_faulty_host_is_set_aside(hosts, pattern, names, left):
+    a, b, _ = hosts
+    add_to_loss(a, CRASH)
+    run = training(a, pattern, names)
+    b.path("odd").touch()
+    run.wait_until(lambda: run.events("resized"))
+    run.finish()
+    assert [each["workers"] for each in run.events("resized")] == [left]
+    assert "Host c runs" in (run.folder / "plan.json").read_text()
+    assert "in odd_loss" in run.events("failed")[0]["traceback"]
+    assert_undisturbed(run.folder)
+
+
+def test_a_host_that_crashes_in_the_preflight_is_set_aside(hosts):
+    a = hosts[0]
+    add_to_loss(a, CRASH)
+    a.path("odd").touch()
+    run = Run(a, f"--hosts a,b {STEPS}")
+    assert "host a failed 3 times" in run.finish()
+    assert_undisturbed(run.folder)
+
+
+@pytest.mark.parametrize("pattern", ["allreduce", "pipeline"])
+def test_a_host_that_computes_another_loss_is_rejected(hosts, pattern):
+    a, b, _ = hosts
+    add_to_loss(a, "loss = 1.001 * loss")
+    b.path("odd").touch()
+    assert "Host b computes a loss" in Run(a, f"--hosts a,b {STEPS} -p {pattern}").finish(2)
+
+
+def test_a_loss_with_unseeded_noise_is_not_compared(hosts):
+    a, b, _ = hosts
+    add_to_loss(a, "loss = loss + int.from_bytes(os.urandom(4))")
+    a.path("odd").touch()
+    b.path("odd").touch()
+    assert "computes a loss" not in Run(a, "--hosts a,b --steps 2").finish()
 
 
 @pytest.mark.parametrize(("pattern", "more"), rest_soak(zip(PATTERNS, ["", "--hosts b,c", ""])))

@@ -9,6 +9,12 @@ import pytest
 from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, decide, root_cause
 
 KILLED = Failure(0, signal=9, signal_name="SIGKILL")
+STALL = Failure(0, kind="DeadlineExceeded", host="a", is_shared=True)
+ALL = ["gpu", "host", "worker"]
+
+
+def ecc(host, gpu):
+    return Failure(0, kind="AcceleratorError", message="CUDA error: uncorrectable ECC error", host=host, gpu=gpu)
 
 
 def late(member: int, *blames: int) -> Failure:
@@ -87,11 +93,26 @@ def test_how_one_ended_is_not_how_its_successor_does() -> None:
         (KILLED, {"is_stopping": True}, "end"),
         (KILLED, {"is_automatic": False}, "end"),
         (KILLED, {"restarts": 0}, "end"),
-        (KILLED, {"stalled": [0, 0, 0]}, "restart"),
-        (KILLED, {"stalled": [0, 0, 0], "can_shrink": True}, "shrink"),
-        (KILLED, {"stalled": [1, 2, 0], "can_shrink": True}, "restart"),
-        (KILLED, {"stalled": [0] * 6, "can_shrink": True}, "end"),
-        (KILLED, {"stalled": [0] * 6, "can_shrink": True, "restarts": 9}, "restart"),
+        (KILLED, {"stalled": [KILLED] * 3}, "restart"),
+        (KILLED, {"stalled": [KILLED] * 3, "can_spare": ["worker"]}, "worker"),
+        (KILLED, {"stalled": [Failure(1, signal=9)] * 2 + [KILLED], "can_spare": ["worker"]}, "restart"),
+        (KILLED, {"stalled": [KILLED] * 6, "can_spare": ["worker"]}, "end"),
+        (KILLED, {"stalled": [KILLED] * 6, "can_spare": ["worker"], "restarts": 9}, "restart"),
+        (Failure(0, kind="PeerLost"), {}, "restart"),
+        (Failure(0, kind="Mismatch"), {}, "end"),
+        (STALL, {"stalled": [STALL] * 3, "can_spare": ALL}, "restart"),
+        (ecc("a", 1), {"stalled": [ecc("a", 1)] * 2, "can_spare": ALL}, "restart"),
+        (ecc("a", 1), {"stalled": [ecc("a", 1)] * 3, "can_spare": ALL}, "gpu"),
+        (ecc("a", 1), {"stalled": [ecc("a", gpu) for gpu in (3, 2, 1)], "can_spare": ALL}, "host"),
+        (ecc("a", 1), {"stalled": [ecc(host, 1) for host in "cba"], "can_spare": ALL}, "restart"),
+        (ecc("a", 1), {"crashes": [ecc("a", 1)] * 3, "can_spare": ALL}, "gpu"),
+        (ecc("a", 1), {"crashes": [ecc(host, 1) for host in "baaa"], "can_spare": ALL}, "restart"),
+        (ecc("a", 1), {"set_aside": ecc("b", 1)}, "end"),
+        (ecc("", 1), {"set_aside": ecc("", 0)}, "end"),
+        (KILLED, {"set_aside": ecc("b", 1)}, "restart"),
+        (Failure(0, kind="DistBackendError", message="NCCL error in: x.cpp\nncclSystemError: failed"), {}, "restart"),
+        (Failure(0, kind="AcceleratorError", message="CUDA error: device-side assert triggered"), {}, "end"),
+        (Failure(0, kind="AcceleratorError", message="CUDA error: out of memory"), {}, "end"),
         (Failure(0, kind="ValueError"), {}, "end"),
         (Failure(0, kind="ValueError"), {"restarts": 2, "restarted": 1}, "restart"),
         (Failure(0, kind="ValueError"), {"restarts": 2, "restarted": 2}, "end"),
@@ -99,5 +120,6 @@ def test_how_one_ended_is_not_how_its_successor_does() -> None:
     ],
 )
 def test_the_response_to_a_failure(failure, situation, action):
-    default = {"restarts": None, "restarted": 0, "stalled": [0], "is_automatic": True}
-    assert decide(failure, **default | situation).action == action
+    default = {"restarts": None, "restarted": 0, "stalled": [failure], "is_automatic": True}
+    decision = decide(failure, **default | situation)
+    assert (decision.unit if decision.action == "shrink" else decision.action) == action

@@ -12,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
 
@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from weft.comm.link import Link
     from weft.config import Config
 
-NO_TIMEOUT_S = 1e7  # effectively unlimited, for calls that are bounded by another timeout
+NO_TIMEOUT_S = 1e6  # effectively unlimited, for calls that are bounded by another timeout
+
+#: What a process has done since its previous heartbeat. "saving" includes loading, and "waiting" is for its peers.
+Activity = Literal["advancing", "transferring", "saving", "busy", "waiting", "idle"]
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,7 @@ class LinkSpec:
     is_local: bool = False
     group: str = WORLD
     aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
+    gpu_s: float | None = None  # the timeout of NCCL's transfers, if it differs from ``deadline_s``
     members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
     speed: LinkSpeed | None = None  # speed of the slowest connection, if measured
     collective: str = AUTO  # all-reduce algorithm
@@ -126,6 +130,7 @@ class ProcessHandle(ABC):
     """The handle through which a worker process reports to the launcher and connects to other processes."""
 
     spec: MemberSpec
+    last_call: LastCall | None = None
 
     @abstractmethod
     def send(self, message: dict[str, Any]) -> None:
@@ -190,6 +195,7 @@ class Exited(_Event, frozen=True):
         error: The exception that the process raised, serialized by ``errors.to_wire``, or None.
         host: The name of the process's host, in a run on several.
         lost: Why that host no longer counts as reachable, if that is what ended the process.
+        stack: The Python stacks at a crash in native code.
     """
 
     member: int
@@ -198,6 +204,7 @@ class Exited(_Event, frozen=True):
     error: dict[str, Any] | None = None
     host: str = ""
     lost: str = ""
+    stack: str = ""
 
     @property
     def failed(self) -> bool:
@@ -272,6 +279,8 @@ class Session(ABC):
     agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
     is_local: bool = True  # whether the launcher itself starts all processes, so that they can use the run folder
     hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, after ``place``
+    gpus: tuple[int, ...] = ()  # the GPU of each worker in a run on GPUs, after ``place``
+    setup_s: float = 0.0  # the longest time that a preflight has taken
     change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
     is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task

@@ -20,7 +20,7 @@ from weft.errors import WeftError, from_wire, to_wire
 from weft.machine.descriptors import nonblocking_pipe
 
 HEARTBEAT_S, MIN_SILENCE_S = 0.5, 5.0
-CALL_S = 3600.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
+CALL_S = 86_400.0  # a call may write a large checkpoint, and it fails much earlier if the connection is lost
 # These keys are not identifiers, so that no field of a message can be mistaken for one.
 CALL = "$call"
 REPLY = "$reply"

@@ -346,10 +346,13 @@ class ForkServer:
         for source in (child.pipe.fileno(), *(capture.fd for capture in child.captures)):
             if source in self.selector.get_map():
                 self.selector.unregister(source)
+        stack = ""
+        with contextlib.suppress(BlockingIOError):
+            stack = os.read(child.stack_fd, 1 << 16).decode(errors="replace").partition("\nExtension modules")[0]
         child.close()
         number = os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0
         code = os.WEXITSTATUS(status) if os.WIFEXITED(status) else 1
-        self.launcher.send(Exited(child.member, code=code, signal=number, error=child.error))
+        self.launcher.send(Exited(child.member, code=code, signal=number, error=child.error, stack=stack))
 
 
 @contextlib.contextmanager

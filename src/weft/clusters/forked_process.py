@@ -7,6 +7,7 @@ import faulthandler
 import os
 import signal
 import sys
+import threading
 import traceback
 from collections.abc import Sequence
 from dataclasses import replace
@@ -47,6 +48,7 @@ class ForkedProcessHandle(ProcessHandle):
     ) -> None:
         self.spec = spec
         self._pipe = pipe
+        self._sending = threading.RLock()  # the heartbeat has its own thread
         self._transports = transports
         self._board = board
         self._respawn_state = respawn_state
@@ -54,17 +56,21 @@ class ForkedProcessHandle(ProcessHandle):
         signal.signal(STOP, self._on_stop)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP})
         faulthandler.register(DUMP_STACK, stack_fd, all_threads=True)
+        if spec.streams is None:
+            faulthandler.enable(stack_fd)
 
     def _on_stop(self, *_: object) -> None:
         self._stop = True
 
     def send(self, message: dict[str, Any]) -> None:
-        self._pipe.send(message)
+        with self._sending:
+            self._pipe.send(message)
 
     def stop_requested(self) -> bool:
         return self._stop
 
     def record_call(self, call: LastCall) -> None:
+        self.last_call = call
         self._board.write(self.spec.member, call)
 
     def remember(self, data: bytes) -> None:

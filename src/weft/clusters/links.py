@@ -68,7 +68,7 @@ def open_link(spec: LinkSpec, rank: int, store: Store | None = None, shared: Any
             if shared is None:
                 assert store is not None
                 shared = hierarchical.torch_store_by_store(rank, members[0], store, spec.host, spec.deadline_s)
-            link = TorchDistLink(
+            return TorchDistLink(
                 rank,
                 spec.world,
                 backend="nccl" if spec.transport == "nccl" else "gloo",
@@ -76,6 +76,7 @@ def open_link(spec: LinkSpec, rank: int, store: Store | None = None, shared: Any
                 host=spec.host,
                 deadline_s=spec.deadline_s,
                 call_s=spec.call_s,
+                gpu_s=spec.gpu_s,
             )
     link.deadline_s = spec.call_s
     return link

@@ -122,6 +122,8 @@ class ProcessMonitor:
                         f"Stopped before training started (by a signal to rank {rank}). Nothing was lost."
                     )
                 self.interrupts.count = max(1, self.interrupts.count)
+            case Message(_, {"activity": "busy" | "waiting" | "idle"}):
+                self.handle(event)
             case Message(member, data):
                 self._last_message_at = time.monotonic()
                 if "event" in data:
@@ -243,7 +245,7 @@ def failure_of(exited: Exited, role: str, is_frozen: bool = False) -> Failure:
         signal_name=signal.Signals(exited.signal).name if exited.signal else "",
         kind=error.get("kind", ""),
         message=error.get("message", ""),
-        traceback=error.get("traceback", ""),
+        traceback=error.get("traceback", exited.stack),
         blames=tuple(error.get("ranks", ())),
         is_frozen=is_frozen,
         host=exited.host,

@@ -46,10 +46,15 @@ def call(
         return reply
     (failure,) = monitor.record.failures
     error = monitor.exits[-1].error
-    if error is None:
-        raise MemberFailed(
-            f"The {who} process exited unexpectedly: {failure.cause}", cause=failure.cause, signal=failure.signal
+    if error is None or failure.is_device_fault:
+        crash = MemberFailed(
+            f"The {who} process{failure.where} exited unexpectedly: {failure.cause}",
+            cause=failure.cause,
+            signal=failure.signal,
+            traceback=for_user(failure.traceback),
         )
+        crash.failure = failure
+        raise crash
     if not hasattr(errors, failure.kind):
         raise TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
     if failure.where:

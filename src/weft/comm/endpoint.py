@@ -24,6 +24,7 @@ import numpy as np
 
 from weft.comm import framing
 from weft.comm.framing import FrameKind, Head, Meta
+from weft.comm.grace_period import GRACE, TICK_S
 from weft.comm.link import DEADLINE_S, name_ranks, timeout_error
 from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, PeerLost, from_wire, to_wire
 from weft.storage.bounded_json import decode_json
@@ -323,7 +324,7 @@ class Endpoint(ABC):
             elif pinged_at is None or pinged_at < self._heard[peer]:
                 self._pinged_at[peer] = now
                 self._send(peer, self._control(FrameKind.PING), ())
-            elif quiet_s >= timeout_s and now - pinged_at >= ping_s and peer not in self._silent:
+            elif quiet_s >= timeout_s and now - pinged_at >= ping_s and peer not in self._silent and GRACE.is_over:
                 self._silent[peer] = now
                 self._events.append(Silent(peer, self._incarnation_of(peer), quiet_s))
 
@@ -365,7 +366,9 @@ class Endpoint(ABC):
                     raise self._interruption
                 now = time.monotonic()
                 if now >= until:
-                    raise self._timeout_error(pending, watch, until, doing)
+                    if GRACE.is_over:
+                        raise self._timeout_error(pending, watch, until, doing)
+                    until = now + TICK_S
 
                 # Transfer data until the timeout, or until the next heartbeat is due.
                 wake_at = until

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from weft.comm import framing
 from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, decode_goodbye
 from weft.comm.framing import FrameKind, Head
+from weft.comm.grace_period import GRACE, TICK_S
 from weft.comm.link import DEADLINE_S
 from weft.comm.tcp_connection import Queued, TcpConnection, flush, is_from, reset_on_invalid_data
 from weft.comm.tls import secured
@@ -146,14 +147,14 @@ class TcpEndpoint(Endpoint):
         expected = dialed - absent if rejoin else self._members
         while missing := sorted(expected - self._connected.keys()):
             left = until - time.monotonic()
-            if left <= 0:
+            if left <= 0 and GRACE.is_over:
                 raise DeadlineExceeded(
                     f"Process {self.member} could not connect to process{'es' * (len(missing) > 1)} "
                     f"{', '.join(map(str, missing))} within {self.deadline_s:g} s. Check that all processes are "
                     "running and can reach each other, or use a longer --deadline.",
                     tuple(missing),
                 )
-            self._progress(left)
+            self._progress(max(left, TICK_S))
         self._events.clear()
 
     def reach(self, peers: Iterable[int], wait_s: float = 0.0) -> set[int]:

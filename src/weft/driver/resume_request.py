@@ -53,6 +53,8 @@ def resumed_config(
 
     ``settings`` holds the config fields that the user has changed.
     """
+    if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
+        pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options)
     changed = {**settings, **tracking(config, settings), **saving_settings(settings)}
     if (
@@ -80,6 +82,11 @@ def resumed_config(
     validation.check(config)
     check_trackers(config)
     return config, notes
+
+
+def resized_config(config: Config, workers: int, **settings: Any) -> Config:
+    """Return the config for another number of workers. Raise ConfigError if the pattern's layout does not allow it."""
+    return resumed_config(config, config.cluster, None, None, {}, {"workers": workers, **settings})[0]
 
 
 def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -35,6 +35,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     gateway: str = ""  # set by the agent: its socket, through which a process calls the launcher
     key: str = ""  # set by the agent: the path of the run's key file on its host
     per_host: int = 1  # the largest number of workers on one host
+    gpu: int = 0  # the GPU that a preflight uses
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import glob
 import os
 import re
 import signal
@@ -28,6 +29,8 @@ import psutil
 PROC = Path("/proc")
 MFD_CLOEXEC = 1
 PR_SET_PDEATHSIG = 1
+IPPROTO_TCP = 6
+TCP_INFO = 11
 AT_FDCWD = -100
 RENAME_EXCHANGE = 2
 M_TRIM_THRESHOLD = -1
@@ -44,6 +47,7 @@ PARENT_POLL_S = 0.1
 
 # Resolved at import, because the dynamic loader is unsafe after a fork.
 _libc = ctypes.CDLL(None, use_errno=True)
+_getsockopt = ctypes.PyDLL(None).getsockopt  # it never blocks, so it keeps the GIL
 _functions = {
     name: getattr(_libc, name)
     for name in ("syscall", "memfd_create", "renameat2", "prctl", "setns", "mallopt")
@@ -157,7 +161,7 @@ def packet_pipe() -> tuple[int, int]:
 # Processes
 
 
-def _stat_fields(pid: int) -> list[str]:
+def _stat_fields(pid: int | str) -> list[str]:
     """Return the fields of /proc/PID/stat that follow the command name, or [] if the file cannot be read."""
     try:
         with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:
@@ -258,6 +262,41 @@ def run_queue_time_s() -> float:
         return 1e-9 * int(fields[1])
     except (OSError, IndexError, ValueError):
         return 0.0
+
+
+def processor_name() -> str:
+    """Return the model of this machine's CPU, or "" if the kernel does not name it."""
+    with contextlib.suppress(OSError, IndexError):
+        return str(re.findall(r"(?:model name|CPU part)\s*: (.*)", (PROC / "cpuinfo").read_text())[0])
+    return ""
+
+
+def thread_usage(pid: int) -> dict[int, tuple[float, int]]:
+    """Return the CPU seconds and a counter of I/O for each thread of a process and of its descendants, by thread ID."""
+    usage = {}
+    for folder in map(Path, glob.glob(f"{PROC}/{pid}/task/*")):
+        # A thread may exit at any time, and some kernels lack the last two files.
+        with contextlib.suppress(OSError):
+            if (folder / "comm").read_bytes().startswith(b"pt_tcpstore"):  # it answers the polls of waiting ranks
+                continue
+            cpu_s = sum(map(int, _stat_fields(f"{pid}/task/{folder.name}")[11:15])) / os.sysconf("SC_CLK_TCK")
+            usage[int(folder.name)] = (cpu_s, 0)
+            usage[int(folder.name)] = (cpu_s, sum(map(int, (folder / "io").read_text().split()[1::2])))
+            for child in (folder / "children").read_text().split():
+                usage |= thread_usage(int(child))
+    return usage
+
+
+def tcp_bytes() -> dict[str, int]:
+    """Return the bytes that each TCP socket of this process has delivered and received, by descriptor."""
+    counts = {}
+    with contextlib.suppress(OSError):
+        for fd in os.listdir(PROC / "self/fd"):
+            info = (ctypes.c_uint64 * 17)()  # struct tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
+            size = ctypes.c_uint32(ctypes.sizeof(info))
+            if _getsockopt(int(fd), IPPROTO_TCP, TCP_INFO, info, ctypes.byref(size)) == 0:
+                counts[fd] = sum(info[15:])
+    return counts
 
 
 def memory_counters(file: str = "status") -> dict[str, int]:

@@ -128,6 +128,10 @@ class Pattern(ABC):
             imports=(self.worker,),
         )
 
+    def options_for(self, workers: int) -> dict[str, int]:
+        """Return the options that must change when the run is resized to ``workers``."""
+        return {}
+
     def leader(self, workers: int) -> int:
         """Return the number of the process that reports results for the whole run."""
         return 0

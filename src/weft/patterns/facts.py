@@ -248,6 +248,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
     between_hosts: bool = False  # workers communicate over a network
     hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
+    worker_gpus: tuple[int, ...] = ()  # the GPU of each worker on its host; empty if it equals the rank
+    first_loss: float = 0.0  # of the trial step, to compare the hosts; 0 if the data is private
+    processor: str = ""  # the model of the CPU or GPU that computed it
     cores: float = 1.0  # the usable cores of a host, divided by the threads per worker
     memory_left: int = 0  # free bytes of this machine or container before any worker starts; 0 if unknown
     limits: MemoryLimits = MemoryLimits()

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from weft import errors
 from weft.errors import CommError, WeftError
+
+#: The errors of CUDA and NCCL that hardware can cause. A device-side assert or a lack of memory is not among them.
+DEVICE_FAULT = re.compile(
+    r"CUDA (driver )?error: .*(ECC|NVLink|launch failure|timed out|unknown error|illegal|hardware|busy or unavailable)"
+    r"|nccl(System|Remote|UnhandledCuda|Internal)Error|NCCL communicator was aborted"
+)
+#: What a run can give up after a repeated fault.
+Unit = Literal["gpu", "host", "worker"]
 
 
 @dataclass(frozen=True)
@@ -32,6 +41,21 @@ class Failure:
     is_frozen: bool = False  # it stayed suspended, so the launcher killed it
     host: str = ""  # its host's name, in a run on several
     lost: str = ""  # why that host no longer counts as reachable, if that is the failure
+    gpu: int | None = None  # its GPU on that host
+    is_shared: bool = False  # all workers stalled in the same way, so this one is not to blame
+
+    @property
+    def is_device_fault(self) -> bool:
+        return bool(DEVICE_FAULT.search(self.message)) and not hasattr(errors, self.kind)
+
+    @property
+    def is_infrastructure(self) -> bool:
+        """Whether the cause may lie outside the user's code, so that a restart can help."""
+        return bool(self.signal) or self.kind in ("PeerLost", "DeadlineExceeded") or self.is_device_fault
+
+    @property
+    def place(self) -> tuple[str, int | None]:
+        return self.host, self.gpu
 
     @property
     def is_secondary(self) -> bool:
@@ -164,9 +188,10 @@ class Decision:
 
     action: Literal["end", "restart", "shrink"]
     reason: str
+    unit: Unit = "worker"  # what to set aside when shrinking
 
 
-SHRINK_AFTER = 3  # failures of one worker without progress, after which it counts as irreplaceable
+SHRINK_AFTER = 3  # failures of one GPU, host or worker, after which it is set aside
 GIVE_UP_AFTER = 6  # failures without progress
 
 
@@ -175,28 +200,50 @@ def decide(
     *,
     restarts: int | None,
     restarted: int,
-    stalled: Sequence[int],
+    stalled: Sequence[Failure],
     is_automatic: bool,
-    can_shrink: bool = False,
+    can_spare: Collection[Unit] = (),
+    crashes: Sequence[Failure] = (),
+    set_aside: Failure | None = None,
     is_stopping: bool = False,
 ) -> Decision:
     """Decide how a run responds to the failure that ended an attempt.
 
     Args:
-        restarts: The user's limit on restarts, or None to restart only after a process was killed or frozen.
+        restarts: The user's limit on restarts, or None to restart only after infrastructure faults.
         restarted: The number of restarts so far.
-        stalled: The process at fault in each failure since the run last saved any progress, ending with this one.
-        is_automatic: Whether a killed process of this role leads to a restart by default.
-        can_shrink: Whether the run could continue with fewer workers.
+        stalled: The failures since the run last saved any progress, ending with this one.
+        is_automatic: Whether an infrastructure fault leads to a restart by default.
+        can_spare: Which of the failed process's GPU, host and itself the run could continue without.
+        crashes: The recent device faults and crashes in native code, even if the run made progress between them.
+        set_aside: The failure in ``stalled`` after which a GPU or a host was set aside, if any.
         is_stopping: Whether the user has asked the run to stop.
     """
     who, kind = f"{failure.role} {failure.member}", getattr(errors, failure.kind, None)
     if isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError):
         return Decision("end", f"{failure.kind} would occur again" if restarts else "")
-    if is_stopping or not (is_automatic and failure.signal if restarts is None else restarted < restarts):
+    if is_stopping or not (is_automatic and failure.is_infrastructure if restarts is None else restarted < restarts):
         return Decision("end", "")
     if restarts is None and len(stalled) >= GIVE_UP_AFTER:
         return Decision("end", f"the run failed {len(stalled)} times without making progress")
-    if restarts is None and can_shrink and not failure.lost and stalled.count(failure.member) >= SHRINK_AFTER:
-        return Decision("shrink", f"{who} failed {stalled.count(failure.member)} times without making progress")
-    return Decision("restart", f"{who}: {failure.cause}")
+    restart = Decision("restart", f"{who}: {failure.cause}")
+    if restarts is not None or failure.lost or failure.is_shared:
+        return restart
+
+    if set_aside and (set_aside.kind, set_aside.signal) == (failure.kind, failure.signal):
+        if not failure.host or failure.host != set_aside.host:
+            return Decision("end", "the fault recurred on other hardware, so the task or its data probably causes it")
+
+    # Set aside the smallest unit that explains the repeated failures.
+    on_host = [each for each in stalled if each.host == failure.host and not (each.lost or each.is_shared)]
+    if {each.place for each in crashes} == {failure.place} and len(crashes) > len(on_host):
+        on_host = list(crashes)
+    suspects: list[tuple[Unit, str, int]] = [
+        ("gpu", f"GPU {failure.gpu}{failure.where}", sum(each.gpu == failure.gpu for each in on_host)),
+        ("host", f"host {failure.host}", len(on_host)),
+        ("worker", who, sum(each.member == failure.member for each in stalled if each.signal)),
+    ]
+    for unit, name, count in suspects:
+        if unit in can_spare and count >= SHRINK_AFTER:
+            return Decision("shrink", f"{name} failed {count} times, and is set aside", unit)
+    return restart

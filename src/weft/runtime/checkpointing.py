@@ -63,6 +63,8 @@ class Saver:
         """
         parts, known = point.parts(), self._describe(point, scores, also_kept)
         error = self._save_to_disk(point, link, parts, known, share_outcome=is_last)
+        if link.transport == "nccl":  # wait for a slow disk here, because NCCL's transfers have a fixed timeout
+            link.barrier()
         if error is None or not is_last or self.job.is_spread:
             return error is None or is_last
         if not self._save_to_memory(point, link, parts, known, is_required=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
+from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
 from weft.runtime.resuming import joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.safe_points import drive
@@ -42,6 +44,9 @@ def learn_facts(handle: ProcessHandle) -> None:
     """Run the preflight in a temporary process, so that errors in the task show up before any worker starts."""
     job = msgspec.convert(handle.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
+    begun = time.monotonic()
+    if job.gpu and torch.cuda.is_available():
+        torch.cuda.set_device(job.gpu % torch.cuda.device_count())
     task = task_of(job.config)
     config, why = apply_task_defaults(job.config, task)
     validation.check(config)
@@ -61,7 +66,13 @@ def learn_facts(handle: ProcessHandle) -> None:
         )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
-    handle.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
+    handle.send(
+        {
+            "facts": msgspec.to_builtins(facts),
+            "config": msgspec.to_builtins(config),
+            "seconds": time.monotonic() - begun,
+        }
+    )
 
 
 def pattern_of(config: Config) -> Pattern:
@@ -128,13 +139,15 @@ def work(handle: ProcessHandle) -> None:
 
     # Load the task, and the state to start from.
     torch.set_num_threads(config.threads)
+    pattern = pattern_of(config).resolver.resolved(job.facts, config)
     device = device_of(handle.spec, job)
+    reporter = Reporter(handle, Usage(device), config.workers, pattern.leader(config.workers))
+    if config.cluster != "inprocess" and job.joins is None:
+        Heartbeat(handle, config.deadline_s, lambda: reporter.step).start()
     task = task_of(config)
     if rank and job.facts.samples:
         require_same_data(task, job.facts.samples, rank)
-    pattern = pattern_of(config).resolver.resolved(job.facts, config)
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
-    reporter = Reporter(handle, Usage(device), config.workers, pattern.leader(config.workers))
     saver = Saver(job, reporter, rank)
     resume: Resume | None = None
     if job.resume_from:

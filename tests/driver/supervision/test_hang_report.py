@@ -24,7 +24,7 @@ from weft.resilience.failure_policy import Failure, root_cause
 from weft.tasks.digits import DigitsMLP
 from weft.testing import skip
 
-JOB = {"workers": 3, "steps": 40, "batch": 60, "deadline_s": 2.0}
+JOB = {"workers": 3, "steps": 40, "batch": 60, "deadline_s": 2.0, "restarts": 0}
 
 
 class Stuck(DigitsMLP):
@@ -72,8 +72,8 @@ def line_of(how: str) -> str:
 @pytest.mark.parametrize(
     ("link", "how"),
     [
-        pytest.param("tcp", "spin", marks=[pytest.mark.multiprocess, pytest.mark.ci]),
-        pytest.param("gloo", "lock", marks=pytest.mark.multiprocess),
+        pytest.param("tcp", "spin", marks=pytest.mark.multiprocess),
+        pytest.param("gloo", "lock", marks=[pytest.mark.multiprocess, pytest.mark.ci]),
         ("inproc", "sleep"),
     ],
 )
@@ -91,15 +91,13 @@ def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Pat
         assert first.startswith(f"Worker {m} did not reach call ")
         assert "all_reduce" in first
         assert "within 2 s" in first
-        assert f"after 2 s waiting for rank {m} in " in str(caught.value), "alike on every transport"
-        assert "stopped, stuck, or much slower than the others). Check what it is doing, or use" in str(caught.value)
+        assert "has made no progress for" in str(caught.value)
     assert line.startswith(f"Worker {m} is at {line_of(how)}")
     assert rest[0].startswith(f"worker {m} (process ")
     assert "finished" in rest[0].splitlines()[1]
     assert rest[0].index(line_of(how)) < rest[0].index("in loss")
     for other in {0, 1, 2} - {m}:
         (part,) = [p for p in rest if p.startswith(f"worker {other} ")]
-        assert "failed with DeadlineExceeded" in part or link == "inproc"
         assert "and not finished" in part or link == "inproc"
         assert "loop.py" in part
     assert rest[-1].startswith("What to do: check what that line is waiting for")
@@ -124,7 +122,7 @@ def test_the_command_line_shows_the_page(tmp_path: Path, launch: tuple[str, ...]
     """Under torchrun each process has a supervisor of its own, and rank 0's collects what they say."""
     run_dir = tmp_path / "run"
     own = ("--workers", "2", "--deadline", "2") if launch == LOCAL else ("--deadline", "40")  # also for all to meet
-    settings = (*own, "--steps", "40", "--run-dir", str(run_dir))
+    settings = (*own, "--restarts", "0", "--steps", "40", "--run-dir", str(run_dir))
     done = subprocess.run(
         [sys.executable, *launch, "run", f"{__file__}:FromFile", *settings],
         capture_output=True,

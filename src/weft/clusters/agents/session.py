@@ -14,14 +14,14 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
 from weft.clusters.agents import placement
 from weft.clusters.agents.agent import Agent
 from weft.clusters.agents.remote_storage import receive_file
-from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
+from weft.clusters.base import Exited, Frozen, LinkSpec, MemberSpec, Message, Session, SessionEvent, StopRequested
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.forked_process import STOP
@@ -32,6 +32,8 @@ from weft.storage.run_folder import DATA, RunFolder
 from weft.utils.run_origin import ProcessEnvironment, hash_seed_for
 
 logger = logging.getLogger(__name__)
+
+CHECK = -2  # the ID of the process that checks a host
 
 SnapshotHandler = Callable[[Hashable, str, dict[str, Any]], Any]  # takes the client, the operation and its arguments
 
@@ -48,6 +50,8 @@ class Node:
         channel: The connection to the agent, or None if it is part of the launcher.
         running: The processes that the agent has started and that have not exited.
         is_on_probation: Whether it joined late and has not trained yet. An error there only drops the host.
+        state: Only a "ready" agent gets processes. One that joins a running job is "new" until it has passed a check.
+        check_events: The events of its latest check.
     """
 
     rank: int
@@ -57,6 +61,13 @@ class Node:
     channel: Channel | None = None
     running: set[int] = field(default_factory=set)
     is_on_probation: bool = False
+    state: Literal["new", "ready", "faulty"] = "ready"
+    faulty_gpus: set[int] = field(default_factory=set)
+    check_events: list[Message | Exited] = field(default_factory=list)
+
+    @property
+    def capacity(self) -> int:
+        return self.slots - len(self.faulty_gpus) if self.state == "ready" else 0
 
 
 class AgentSession(Session):
@@ -113,7 +124,8 @@ class AgentSession(Session):
         for replaced in [each for each in self.nodes if each.rank == node.rank]:
             self._drop(replaced, "its agent was replaced")
         self.nodes = sorted([*self.nodes, node], key=lambda each: each.rank)
-        self.change = f"host {node.name} joined"
+        if node.state == "ready":
+            self.change = f"host {node.name} joined"
         logger.debug("Agent %d on %s is ready", node.rank, node.name)
         if node.channel is not None:
             node.channel.handle = self.handle
@@ -126,14 +138,17 @@ class AgentSession(Session):
         assert node.channel is not None
         node.channel.close()
         self.nodes = [each for each in self.nodes if each is not node]
-        self.change = f"host {node.name} was lost"
+        if node.state == "ready":
+            self.change = f"host {node.name} was lost"
         logger.debug("Dropping agent %d on %s: %s", node.rank, node.name, why)
         self._lose(node, why)
         if may_return:
             self.on_lost(node)
 
     def _lose(self, node: Node, why: str) -> None:
-        self._lost += [Exited(member, 1, signal.SIGKILL, host=node.name, lost=why) for member in sorted(node.running)]
+        for member in sorted(node.running):
+            events = node.check_events if member == CHECK else self._lost
+            events.append(Exited(member, 1, signal.SIGKILL, host=node.name, lost=why))
         node.running.clear()
 
     def on_lost(self, node: Node) -> None:
@@ -141,7 +156,7 @@ class AgentSession(Session):
 
     @property
     def capacity(self) -> int:
-        return sum(node.slots for node in self.nodes)
+        return sum(node.capacity for node in self.nodes)
 
     @property
     def spans_hosts(self) -> bool:
@@ -164,7 +179,7 @@ class AgentSession(Session):
         return next((node.host for node in self.nodes if node.channel is None), None)
 
     def host_of(self, member: int) -> int:
-        return self._node_of(member).host
+        return self.node_of(member).host
 
     def call_keeper(self, host: int, method: str, args: dict[str, Any]) -> Any:
         """Call the keeper of the first agent on ``host``, from any thread. Raise ConnectionError if it is lost."""
@@ -185,10 +200,15 @@ class AgentSession(Session):
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:
         if workers > self.capacity:
             raise MemberFailed(f"The hosts have room for {self.capacity} of {workers} workers, because {self.change}.")
-        self.change, nodes = "", self.nodes
-        self._placement = [nodes[agent] for agent in placement.place_workers([node.slots for node in nodes], workers)]
+        self.change = ""
+        nodes = [node for node in self.nodes if node.state == "ready"]
+        self._placement = [
+            nodes[agent] for agent in placement.place_workers([node.capacity for node in nodes], workers)
+        ]
         by_host = itertools.groupby(range(workers), key=lambda member: self._placement[member].host)
         self.hosts = tuple(tuple(members) for _, members in by_host)
+        free = {node: self._gpus_of(node) for node in nodes}
+        self.gpus = tuple(next(free[node]) for node in self._placement)
         firsts = list({node.host: node for node in reversed(nodes)}.values())[::-1]
         chosen = placement.place_servers([node.slots > 0 for node in firsts], servers, replicas)
         self._placement += [firsts[host] for host in chosen]
@@ -206,6 +226,32 @@ class AgentSession(Session):
             )
         is_plain = len(firsts) == 1 and firsts[0].channel is None
         return [] if is_plain else [node.name for node in self._placement], warnings
+
+    def _gpus_of(self, node: Node) -> Iterator[int]:
+        first = sum(each.slots for each in self.nodes if each.host == node.host and each.rank < node.rank)
+        return (gpu for gpu in itertools.count(first) if gpu not in node.faulty_gpus)
+
+    def set_aside(self, member: int, whole_host: bool, why: str) -> None:
+        """Stop using the GPU or the host of a process. The host stays connected, because it holds snapshots."""
+        node = self.node_of(member)
+        self.change = why
+        if whole_host:
+            for each in self.nodes:
+                if each.host == node.host:
+                    each.state = "faulty"
+            return
+        if self.is_local:  # this machine's other GPUs may belong to other jobs
+            node.slots = max(*self.gpus, *node.faulty_gpus, 0) + 1
+        node.faulty_gpus.add(self.gpus[member])
+
+    def start_check(self, node: Node, job: dict[str, Any]) -> None:
+        """Start a preflight on an agent without processes. Its events go to ``node.check_events``."""
+        node.check_events = []
+        job["gpu"] = next(self._gpus_of(node))
+        self._start_on(node, "start", [MemberSpec(CHECK, "preflight", "weft.runtime.main:learn_facts", job)], [])
+
+    def kill_check(self, node: Node) -> None:
+        self._send(node, {"do": "signal", "signal": signal.SIGKILL, "member": CHECK})
 
     # Calls from the workers
 
@@ -244,16 +290,16 @@ class AgentSession(Session):
         ]
         by_node: dict[Node, list[MemberSpec]] = {}
         for spec in members:
-            by_node.setdefault(self._node_of(spec.member), []).append(spec)
+            by_node.setdefault(self.node_of(spec.member), []).append(spec)
         self._started = list(by_node)
         for node, own in by_node.items():
             self._start_on(node, "start", own, links)
 
     def respawn_process(self, member: MemberSpec) -> bool:
-        self._start_on(self._node_of(member.member), "respawn", [member], [])
+        self._start_on(self.node_of(member.member), "respawn", [member], [])
         return True
 
-    def _node_of(self, member: int) -> Node:
+    def node_of(self, member: int) -> Node:
         if self.is_local:
             return self.nodes[0]
         return self._placement[max(0, member)]  # a preflight has a negative ID, and runs next to the first worker
@@ -346,6 +392,7 @@ class AgentSession(Session):
         for sender, message in [*own, *self.inbox.take()]:
             if isinstance(sender, Node):
                 sender.is_on_probation = self._storage is not None
+                sender.state = "new" if sender.is_on_probation else "ready"
                 self.add(sender)
             elif (node := next((each for each in self.nodes if each.channel is sender), None)) is None:
                 continue
@@ -353,6 +400,12 @@ class AgentSession(Session):
                 self._drop(node, sender.lost)
             elif "log" in message:
                 logger.debug("Host %s: %s", node.name, message["log"])
+            elif message.get("member") == CHECK:
+                event = self._translate(node, message)
+                if isinstance(event, Message | Exited):
+                    node.check_events.append(event)
+                elif isinstance(event, Frozen):
+                    self.kill_check(node)
             elif (
                 node.is_on_probation and (error := message.get("error")) and not isinstance(from_wire(error), CommError)
             ):
@@ -402,4 +455,4 @@ class LocalSession(AgentSession):
         """Prepare the session for another run. Return False if it cannot be reused and must be closed."""
         self.is_virtual_network = False
         self.runs_trials = False
-        return self.fork_server.reset() and self.fork_server.wake(preload)
+        return not self.nodes[0].faulty_gpus and self.fork_server.reset() and self.fork_server.wake(preload)

@@ -49,6 +49,7 @@ class TorchDistLink(Link):
         deadline_s: Timeout for connecting, and the default for ``call_s``.
         host: Address that Gloo binds to. If None, Gloo uses GLOO_SOCKET_IFNAME or the hostname.
         call_s: Timeout for each of a call's two exchanges.
+        gpu_s: Timeout for the exchanges over NCCL. Defaults to ``call_s``.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class TorchDistLink(Link):
         deadline_s: float = DEADLINE_S,
         host: str | None = "127.0.0.1",
         call_s: float | None = None,
+        gpu_s: float | None = None,
     ) -> None:
         if backend not in ("gloo", "nccl"):
             raise ConfigError(f"Unknown backend {backend!r}. Use one of: gloo, nccl.")
@@ -76,6 +78,7 @@ class TorchDistLink(Link):
             rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
         )
         if backend == "nccl":
+            self.deadline_s = gpu_s or self.deadline_s
             self.queue = StreamQueue(self._groups, self.traffic, world, self.deadline_s, self._guard)
 
     # Collectives

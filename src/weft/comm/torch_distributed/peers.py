@@ -21,6 +21,7 @@ from weft.machine.linux import pid_namespace_id, process_state
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
+ANY = -1  # in place of a rank, so that a poll costs one small request
 GRACE_S = 1.0  # how long a failing rank waits for the other ranks' reports
 
 
@@ -46,6 +47,8 @@ class Peers:
 
     def report_error(self, error: CommError) -> None:
         self._note("error", msgspec.json.encode(to_wire(error)).decode())
+        with suppress(RuntimeError):
+            self._store.set(f"error/{ANY}", "1")
 
     def report_closed(self) -> None:
         """Record that this rank closed its link without an error."""
@@ -54,7 +57,7 @@ class Peers:
     def find_lost(self, doing: str) -> CommError | None:
         """Return an error if another rank has reported a failure or a rank on this host has exited, or else None."""
         dead = self._in_state("XZ")  # checked first, because a rank reports its error before it exits
-        for k in self._others:
+        for k in self._others if self._noted("error", ANY) else ():
             if text := self._noted("error", k):
                 return _error_in(text)
         return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead) if dead else None

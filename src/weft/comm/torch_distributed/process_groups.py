@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.endpoint import ranks_are
+from weft.comm.grace_period import GRACE
 from weft.comm.link import Op
 from weft.comm.torch_distributed.peers import Peers
 from weft.errors import CommError, DeadlineExceeded
@@ -122,7 +123,7 @@ class ProcessGroups:
 
         try:
             yield
-        except torch.OutOfMemoryError:
+        except (torch.OutOfMemoryError, torch.AcceleratorError):
             raise
         except RuntimeError as error:
             raise self._peers.blame(error, describe_call(), deadline_s) from error
@@ -214,7 +215,7 @@ def poll_gpu(
         if waited_s >= checked_s + POLL_S and not has_communicated():
             if lost is not None:
                 raise lost
-            if waited_s >= deadline_s:
+            if waited_s >= deadline_s and GRACE.is_over:
                 raise RuntimeError("NCCL timed out")
             lost, checked_s = find_lost(), waited_s
         time.sleep(0 if waited_s < SPIN_S else min(MAX_PAUSE_S, waited_s / 100))  # sleep(0) lets other threads run

@@ -26,14 +26,20 @@ def learn_facts(
     """
     hosts = [list(members) for members in session.hosts]
     shares_gpus = config.cluster != "torchrun"
+    if session.gpus:
+        job["gpu"] = session.gpus[0]
     while True:
         job |= {"config": msgspec.to_builtins(config), "per_host": max(map(len, hosts)), "shares_gpus": shares_gpus}
         reply = call(session, observer, entry, job)
+        session.setup_s = max(session.setup_s, reply.get("seconds", 0))
         completed = msgspec.convert(reply["config"], Config, strict=False)
         completed = msgspec.structs.replace(completed, task=config.task, key=config.key)  # not another host's paths
         facts = msgspec.convert(reply["facts"], Facts, strict=False)
         facts = msgspec.structs.replace(
-            facts, between_hosts=session.spans_hosts or session.is_virtual_network, hosts=hosts
+            facts,
+            between_hosts=session.spans_hosts or session.is_virtual_network,
+            hosts=hosts,
+            worker_gpus=session.gpus,
         )
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -20,7 +21,9 @@ from weft.driver.planning.placement import place_processes
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
-from weft.errors import ConfigError
+from weft.driver.restart_limit import RestartLimit
+from weft.driver.resume_request import resized_config
+from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.job import validation
 from weft.job.equivalence_plan import describe_check
@@ -65,15 +68,23 @@ def prepare(
         notes: Extra notes for the plan.
     """
     # 1. Preflight: run one step of the task in a temporary worker.
-    placement_notes, placement_warnings = place_processes(config, session)
-    config, facts = learn_facts(
-        session,
-        observer,
-        config,
-        run_dir=str(folder.path) if folder else "",
-        saved=found.model if found else {},
-        is_checked=session.is_task_checked,
-    )
+    limit = RestartLimit(config)
+    while True:
+        placement_notes, placement_warnings = place_processes(config, session)
+        try:
+            config, facts = learn_facts(
+                session,
+                observer,
+                config,
+                run_dir=str(folder.path) if folder else "",
+                saved=found.model if found else {},
+                is_checked=session.is_task_checked,
+            )
+            break
+        except MemberFailed as error:
+            if folder is None or session.change or not limit.recovers:
+                raise
+            config = config_to_retry(error, config, session, limit, observer)
     if folder is not None:
         model_bytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
         check_writable(folder.checkpoints, model_bytes + facts.optimizer.state_bytes)
@@ -97,6 +108,30 @@ def prepare(
         for text in prepared.warnings:
             observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
     return prepared
+
+
+def config_to_retry(
+    error: MemberFailed, config: Config, session: Session, limit: RestartLimit, observer: Observer
+) -> Config:
+    """Return the config for another preflight, without a GPU or host that keeps failing, or raise ``error``."""
+
+    def largest(most: int) -> Config | None:
+        for workers in range(min(most, config.workers), config.min_workers - 1, -1):
+            with contextlib.suppress(ConfigError):
+                return resized_config(config, workers)
+        return None
+
+    failure = error.failure
+    uses_gpus = failure and (failure.is_device_fault or config.device == "cuda")
+    if not failure or (session.is_local and not uses_gpus):  # there is no other hardware to try
+        raise error
+    decision = limit.decide(failure, 0, session, uses_gpus, largest)
+    if decision.action == "end":
+        raise error
+    observer.on_event(
+        Event(kind="warning", role="driver", values={"text": f"Repeating the preflight ({decision.reason})."})
+    )
+    return largest(session.capacity) or config
 
 
 def add_resume_notes(

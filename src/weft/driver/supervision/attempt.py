@@ -8,11 +8,12 @@ from __future__ import annotations
 import logging
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from weft.clusters.base import (
+    NO_TIMEOUT_S,
     Exited,
     ListenAddresses,
     MemberSpec,
@@ -24,12 +25,14 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import GRACE_S, Polled, ProcessMonitor, Stopping
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
+from weft.driver.restart_limit import RestartLimit
 from weft.driver.supervision.background_saver import BackgroundSaver
-from weft.driver.supervision.failures import FailedAttempt, failed_attempt
+from weft.driver.supervision.failures import FailedAttempt, failed_attempt, report_hang
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
 from weft.driver.supervision.resizing import Resizer
-from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
+from weft.driver.supervision.restarts import ProcessRestarts
+from weft.driver.supervision.watchdog import Watchdog
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.job.spec import Job
@@ -122,13 +125,23 @@ class Attempt:
         self.expendable_roles = {role.name for role in roles if role.tolerated}
         self.finished_at = math.inf  # when the lead worker exited successfully
         self.is_restarting = False
+        self.watchdog = Watchdog(
+            self.monitor,
+            warn=lambda hang: report_hang(hang, run.log, f"{hang.missing.message} It is still active, so Weft waits. "),
+            setup_s=run.session.setup_s,
+            is_elastic=any(link.frames for link in prepared.links),
+        )
+        self.is_watched = config.cluster != "inprocess"  # threads cannot be killed
 
     def supervise(self) -> FailedAttempt | None:
         """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
         run = self.run
         leader = run.prepared.pattern.leader(self.job.config.workers)
         self.log.begin_attempt(len(self.members), leader)
-        failure = self.monitor.run(run.prepared.links)
+        links = run.prepared.links
+        if self.is_watched and not self.watchdog.is_elastic:  # the watchdog cannot see NCCL's bytes move
+            links = [replace(link, deadline_s=NO_TIMEOUT_S, gpu_s=link.deadline_s) for link in links]
+        failure = self.monitor.run(links)
         if run.interrupts.count > 1 or (self.monitor.timed_out and failure is None):
             raise Interrupted(
                 f"Stopped immediately. Progress since the latest checkpoint is lost. Resume with: {run.resume_command}"
@@ -136,7 +149,7 @@ class Attempt:
         if failure is None and not run.is_over:
             # The other processes exited early without an error, so blame the tolerated failures.
             self.monitor.record.failures = self.monitor.record.tolerated
-        return failed_attempt(self.monitor)
+        return self.watchdog.stall or failed_attempt(self.monitor)
 
     def handle(self, event: object) -> None:
         if not isinstance(event, Polled | Stopping):  # until a process reports, the cluster may still fail to start it
@@ -144,6 +157,8 @@ class Attempt:
         match event:
             case Message(data={"event": values}):
                 self.on_event(msgspec.convert(values, Event))
+            case Message(member, {"activity": activity}):
+                self.watchdog.on_heartbeat(member, activity)
             case Output(member, text):
                 self.log.on_output(member, text)
             case Exited():
@@ -164,6 +179,9 @@ class Attempt:
                 self.after_poll()
 
     def on_event(self, event: Event) -> None:
+        self.watchdog.on_progress()
+        if event.kind == "ticks":
+            self.watchdog.setup_s = 0.0
         if event.kind == "back":
             self.monitor.record.mark_replaced(event.member)
         self.restarts.on_event(event)
@@ -247,9 +265,11 @@ class Attempt:
         self.log.on_idle()
         if monitor.record.failures or monitor.killed:
             return
+        if self.is_watched:
+            self.watchdog.poll()
 
         # Replace lost processes, and follow the number of available workers.
-        if not run.interrupts.count and self.finished_at == math.inf:
+        if not (run.interrupts.count or monitor.killed) and self.finished_at == math.inf:
             respawned = self.restarts.start_next()
             if respawned is not None:
                 monitor.add(respawned.member, respawned.role)

@@ -39,33 +39,40 @@ def failed_attempt(monitor: ProcessMonitor) -> FailedAttempt | None:
     culprit = monitor.root_cause
     if culprit is None:
         return None
-    now = time.monotonic()
-    hang = None
-    if culprit.is_unexplained and monitor.snapshots:
-        hang = Hang(
-            missing=culprit,
-            failures=monitor.record.failures,
-            snapshots=monitor.snapshots,
-            deadline_s=monitor.deadline_s,
-            steps={member: step for member, (_, step) in monitor.last_events.items()},
-            silent_s={member: now - when for member, (when, _) in monitor.last_events.items()},
-            roles=monitor.roles,
-        )
-    return FailedAttempt(culprit, monitor.record.failures, hang, min(monitor.failed_at, now))
+    hang = hang_of(monitor, culprit) if culprit.is_unexplained and monitor.snapshots else None
+    return FailedAttempt(culprit, monitor.record.failures, hang, min(monitor.failed_at, time.monotonic()))
 
 
-def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
+def hang_of(monitor: ProcessMonitor, culprit: Failure) -> Hang:
+    return Hang(
+        missing=culprit,
+        failures=monitor.record.failures,
+        snapshots=monitor.snapshots,
+        deadline_s=monitor.deadline_s,
+        steps={member: step for member, (_, step) in monitor.last_events.items()},
+        silent_s={member: time.monotonic() - when for member, (when, _) in monitor.last_events.items()},
+        roles=monitor.roles,
+    )
+
+
+def log_failure(failed: FailedAttempt, log: RunLog) -> None:
     """Log the failure, and write the hang report if there is one."""
     first = failed.culprit
     values = {"cause": first.cause, "traceback": first.traceback}
     log.on_event(Event(kind="failed", role=first.role, member=first.member, step=log.totals.step, values=values))
-    if failed.hang is None:
-        return
+    if first.signal and first.traceback:
+        log.on_output(first.member, first.traceback)
+    if failed.hang is not None:
+        report_hang(failed.hang, log)
+
+
+def report_hang(hang: Hang, log: RunLog, introduction: str = "") -> None:
+    path = log.folder.path / HANG
     try:
-        (folder.path / HANG).write_text(failed.hang.page())
+        path.write_text(hang.page())
     except OSError as error:
-        log.emit("warning", text=f"Cannot write {HANG} in {str(folder.path)!r}: {error.strerror}.")
-    log.emit("warning", text=f"{failed.hang.line()}. For details, see {folder.path / HANG}")
+        log.emit("warning", text=f"Cannot write {HANG} in {str(path.parent)!r}: {error.strerror}.")
+    log.emit("warning", text=f"{introduction}{hang.line()}. For details, see {path}")
 
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:

@@ -100,9 +100,11 @@ class Hang:
 
     @property
     def call(self) -> LastCall | None:
-        """The collective call that the other processes were in when they failed."""
-        waiting = [a.call for m, a in sorted(self.snapshots.items()) if a.call and not a.call.ended and self._failed(m)]
-        return next((call for call in waiting if call is not None), None)
+        """The collective call that the other processes were waiting in."""
+        for member, snapshot in sorted(self.snapshots.items()):
+            if snapshot.call and not snapshot.call.ended and member != self.missing.member:
+                return snapshot.call
+        return None
 
     def _failed(self, member: int) -> Failure | None:
         return next((f for f in self.failures if f.member == member), None)
@@ -138,7 +140,11 @@ class Hang:
     def page(self) -> str:
         call, m = self.call, self.missing.member
         title = f"{self.missing.role} {m}: {self.missing.cause}" if self.missing.cause else ""
-        if self.missing.kind == "DeadlineExceeded" and call is not None and self._failed(m) is None:
+        if (
+            self.missing.kind == "DeadlineExceeded"
+            and call is not None
+            and not (self._failed(m) or self.missing.is_shared)
+        ):
             title = (
                 f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
                 f"{call.what} (step {call.step}), within {self.deadline_s:g} s"

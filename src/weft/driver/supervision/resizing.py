@@ -6,13 +6,15 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, resume_notes
 from weft.driver.planning.prepare import Prepared, prepare
-from weft.driver.resume_request import resumed_config
+from weft.driver.resume_request import resized_config
+from weft.driver.supervision.host_check import HostCheck
 from weft.driver.supervision.join_listener import JoinListener, Refusal, reply_and_close
 from weft.driver.supervision.join_server import EndNotice, Reservation, send_notice
 from weft.errors import ConfigError, DataError, Interrupted, MemberFailed, TaskError
@@ -34,8 +36,10 @@ class Resizer:
     """
 
     def __init__(
-        self, config: Config, folder: RunFolder, session: Session, log: RunLog, listener: JoinListener | None
+        self, prepared: Prepared, folder: RunFolder, session: AgentSession, log: RunLog, listener: JoinListener | None
     ) -> None:
+        config = prepared.config
+        self.hosts = HostCheck(session, prepared, log)
         self.config, self.folder, self.session, self.log, self.listener = config, folder, session, log, listener
         self.own = config.workers  # the workers that the run has without any that joined
         self.reservations: list[Pipe] = []
@@ -54,10 +58,10 @@ class Resizer:
     @property
     def size(self) -> int:
         """The largest number of workers that is available and not known to be impossible, or 0 if there is none."""
-        return next((n for n in range(self.capacity, self.config.min_workers - 1, -1) if self._config_for(n)), 0)
+        return self.largest(self.capacity)
 
-    def can_shrink(self, workers: int) -> bool:
-        return any(map(self._config_for, range(self.config.min_workers, workers)))
+    def largest(self, most: int) -> int:
+        return next((n for n in range(most, self.config.min_workers - 1, -1) if self._config_for(n)), 0)
 
     def lose_worker(self, workers: int, why: str) -> None:
         """Give up one of the current ``workers``."""
@@ -65,6 +69,7 @@ class Resizer:
 
     def poll(self) -> None:
         """Admit the clients that ask to join, and free the reservations of those that have left."""
+        self.hosts.poll()
         for pipe in [
             pipe for pipe in self.reservations if pipe.ready(0)
         ]:  # a client sends nothing until it disconnects
@@ -103,6 +108,7 @@ class Resizer:
                 if not self.session.change:
                     raise
                 continue  # another host was lost in the meantime
+            size = prepared.config.workers  # the preflight may have set a GPU or a host aside
             self.folder.write_config(prepared.config)
             self.folder.write(PLAN, prepared.plan)
             notes = resume_notes(found, config) if found else []
@@ -141,8 +147,7 @@ class Resizer:
     def _config_for(self, workers: int) -> Config | None:
         if workers not in self._rejected and workers not in self._configs:
             try:
-                settings = {"workers": workers, "check_equivalence": 0, "tolerance": None}
-                self._configs[workers] = resumed_config(self.config, self.config.cluster, None, None, {}, settings)[0]
+                self._configs[workers] = resized_config(self.config, workers, check_equivalence=0, tolerance=None)
             except ConfigError as error:
                 self._rejected[workers] = error.message
         return None if workers in self._rejected else self._configs[workers]
@@ -155,11 +160,13 @@ class Resizer:
 def open_resizer(prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> Iterator[Resizer | None]:
     """Yield a resizer, or None if the pattern has its own way to change size or the cluster has none."""
     config = prepared.config
-    if config.cluster == "inprocess" or (prepared.pattern.capabilities.is_elastic and config.cluster == "local"):
+    if not isinstance(session, AgentSession) or (
+        prepared.pattern.capabilities.is_elastic and config.cluster == "local"
+    ):
         yield None
         return
     listener = JoinListener(join_address(config.join_at), False, config.key) if config.max_workers else None
-    resizer, over = Resizer(config, folder, session, log, listener), EndNotice("it has ended", failed=True)
+    resizer, over = Resizer(prepared, folder, session, log, listener), EndNotice("it has ended", failed=True)
     try:
         if listener is not None:
             log.emit("open", address=listener.address, most=config.max_workers, key=config.key)

@@ -11,52 +11,14 @@ from collections.abc import Sequence
 import msgspec
 
 from weft.clusters.base import MemberSpec, Session
-from weft.config import Config
+from weft.driver.restart_limit import RestartLimit
 from weft.events import Event
 from weft.job.spec import Job
-from weft.patterns.base import Role
-from weft.resilience.failure_policy import Decision, Failure, RestartBudget, decide
+from weft.resilience.failure_policy import Failure
 
 logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cause is transient
-
-
-class RestartLimit:
-    """Keeps the history of a run's failures, from which ``failure_policy.decide`` chooses the response.
-
-    Attributes:
-        recovers: Whether the run recovers from any killed or frozen process without being asked to.
-    """
-
-    def __init__(self, config: Config, roles: Sequence[Role]) -> None:
-        self.restarts, self.restarted = config.restarts, 0
-        self.recovers = config.restarts is None and config.cluster != "inprocess" and not config.faults
-        self.roles = {role.name for role in roles if role.auto_restart}
-        self.budget = RestartBudget()
-        self._stalled: list[int] = []
-        self._step = -1
-
-    def can_respawn(self, failure: Failure) -> bool:
-        """Return True if the process was killed by a signal and its role is restarted automatically."""
-        return bool(failure.signal) and failure.role in self.roles
-
-    def decide(self, failure: Failure, step: int, can_shrink: bool, is_stopping: bool) -> Decision:
-        """Decide what follows a failure of the whole run, which would restart from ``step``."""
-        self._stalled = [*(self._stalled if step == self._step else ()), failure.member]
-        self._step = step
-        decision = decide(
-            failure,
-            restarts=self.restarts,
-            restarted=self.restarted,
-            stalled=self._stalled,
-            is_automatic=self.recovers or failure.role in self.roles,
-            can_shrink=can_shrink,
-            is_stopping=is_stopping,
-        )
-        logger.debug("After the failure of process %d, with step %d saved: %s", failure.member, step, decision)
-        self.restarted += decision.action != "end"
-        return decision
 
 
 class ProcessRestarts:

@@ -12,12 +12,12 @@ from weft.clusters.interrupts import Interrupts
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
+from weft.driver.restart_limit import RestartLimit
 from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
 from weft.driver.supervision.resizing import open_resizer
-from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import result_of
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused, WeftError
 from weft.job.result import RunResult
@@ -107,6 +107,8 @@ def log_plan(prepared: Prepared, log: RunLog) -> None:
 
 def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
     """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
+    if run.resizer is not None:
+        run.resizer.hosts.check_all(run.interrupts)
     failed = None
     for number in itertools.count():
         planned = run.prepared
@@ -139,7 +141,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     log = run.log
     resizer = run.resizer
     workers = run.prepared.config.workers
-    log_failure(failed, run.folder, log)
+    log_failure(failed, log)
     run.saver.begin_restart()
 
     # Missing data on another host is a mistake in the setup, which a restart cannot fix.
@@ -152,13 +154,19 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
         )
 
     # Ask the failure policy whether to restart, shrink or end the run.
-    can_shrink = resizer is not None and resizer.can_shrink(workers)
-    decision = run.limit.decide(failed.culprit, run.saver.newest_step(), can_shrink, run.interrupts.count > 0)
+    decision = run.limit.decide(
+        failed.culprit,
+        step=run.saver.newest_step(),
+        session=run.session,
+        uses_gpus=run.prepared.facts.device == "cuda",
+        fits=lambda most: resizer is not None and resizer.largest(most),
+        is_stopping=run.interrupts.count > 0,
+    )
     if decision.action == "end":
         with contextlib.suppress(CheckpointError):
             run.saver.flush()  # before the error, which names the latest checkpoint
         raise error_of(failed, decision.reason, run.folder, totals.step)
-    if resizer is not None and decision.action == "shrink":
+    if resizer is not None and decision.action == "shrink" and decision.unit == "worker":
         resizer.lose_worker(workers, decision.reason)
 
     run.saver.failures += 1

@@ -18,6 +18,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from weft.comm.grace_period import GRACE
 from weft.comm.link import timeout_error
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.update import Update
@@ -153,7 +154,7 @@ class PairAveraging(Mixing):
                 self.answer = Received(sender, tensors, due_s)
 
     def _check_deadline(self, ranks: Collection[int], started_s: float, doing: str) -> None:
-        if time.monotonic() - started_s > self.link.deadline_s and self.answer is None:
+        if time.monotonic() - started_s > self.link.deadline_s and self.answer is None and GRACE.is_over:
             error = timeout_error(sorted(ranks), self.link.deadline_s, doing)
             self.link.fail(error)
             raise error

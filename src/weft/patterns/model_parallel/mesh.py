@@ -122,6 +122,9 @@ class Mesh(SplitPattern):
     def pipelined(self) -> PipelineOptions:
         return PipelineOptions(self.schedule, self.microbatches, self.stages_per_worker, self.chunks, self.tensor)
 
+    def options_for(self, workers: int) -> dict[str, int]:
+        return {"data": max(1, workers // (self.pipeline * self.sharded * self.tensor))}
+
     def layout(self, workers: int) -> Layout:
         layout = Layout(self.data, self.pipeline, self.sharded, self.tensor)
         layout.check(workers)

@@ -148,7 +148,7 @@ def plan_pipeline(
     known = replace(known, examples=examples, microbatches=microbatches, is_by_size=is_by_size)
     if options:
         known = replace(known, unsplit=f"with {options[0]}=true, each part would repeat the work of a whole block")
-    if pattern.compile and config.deadline_s < COMPILE_DEADLINE_S:
+    if pattern.compile and facts.device == "cuda" and config.deadline_s < COMPILE_DEADLINE_S:
         facts.warnings.append(
             f"With compile=true, the first step may exceed the timeout of {config.deadline_s:g} s, because each "
             f"stage waits while the others compile. Use --deadline {COMPILE_DEADLINE_S}."

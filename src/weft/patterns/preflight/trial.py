@@ -19,6 +19,7 @@ from weft.config import Config
 from weft.data.seeding import key_int
 from weft.data.shards import Index
 from weft.errors import Incompatible
+from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
 from weft.patterns.base import Pattern
 from weft.patterns.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
@@ -273,6 +274,8 @@ def collect_facts(
         device=target.type,
         why_device=why_device,
         gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
+        first_loss=0.0 if pattern.workload.has_private_data else step.loss,
+        processor=torch.cuda.get_device_name() if device.type == "cuda" else processor_name(),
         cores=cores,
         memory_left=free_bytes,
         limits=memory_limits(),

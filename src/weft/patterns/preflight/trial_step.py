@@ -43,6 +43,7 @@ NON_FINITE_LOSS = "on the first batch, before any update"
 class StepFindings(NamedTuple):
     """The findings from a task's first step."""
 
+    loss: float
     activation_bytes: int
     sparse: set[str]  # parameters with sparse gradients
     side_effects: SideEffects
@@ -175,6 +176,7 @@ def trial_step(
     model.zero_grad()
 
     return StepFindings(
+        loss=loss.item(),
         activation_bytes=saved.total,
         sparse=sparse,
         side_effects=SideEffects(

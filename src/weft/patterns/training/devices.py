@@ -100,7 +100,7 @@ def worker_device(facts: Facts, rank: int) -> torch.device:
     """Return the device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
     if facts.device != "cuda":
         return torch.device(facts.device)
-    place = next((ranks.index(rank) for ranks in facts.hosts if rank in ranks), rank)
+    place = facts.worker_gpus[rank] if rank < len(facts.worker_gpus) else rank
     num = torch.cuda.device_count()
     if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
         raise ConfigError(

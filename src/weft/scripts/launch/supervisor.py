@@ -171,7 +171,7 @@ def run_attempts(
             break
 
         # Restart it, or give up.
-        log_failure(failed, log.folder, log)
+        log_failure(failed, log)
         decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
         logger.debug("After the failure of worker %d: %s", failed.culprit.member, decision)
         if decision.action == "end":

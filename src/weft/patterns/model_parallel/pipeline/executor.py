@@ -69,7 +69,7 @@ class PipelineExecutor:
         pipeline_group: Sequence[int],
         running: Collection[str],
     ) -> None:
-        task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.config.deadline_s
+        task, facts, groups, deadline_s = ctx.task, ctx.facts.pipeline, ctx.groups, ctx.link.deadline_s
         assert facts is not None
         self.task, self.model, self.pipeline_rank = task, model, pipeline_rank
         self.through_time, self.num_items = facts.through_time, len(facts.items)

@@ -1,0 +1,110 @@
+"""Runs the preflight on each host before it trains, and compares the hosts' losses on the same examples."""
+
+from __future__ import annotations
+
+import math
+import time
+
+import msgspec
+
+from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.base import Exited, Message, StopRequested
+from weft.clusters.interrupts import Interrupts
+from weft.clusters.process_monitor import POLL_S, failure_of
+from weft.driver.planning.prepare import Prepared
+from weft.errors import Interrupted, TaskError
+from weft.job.spec import Job
+from weft.patterns.facts import Facts
+from weft.report.run_log import RunLog
+from weft.utils.run_origin import differing
+
+TOLERANCE = 1e-5
+RETRY_S = 5.0
+CHECK_WAITS = 60  # a check may take this many times --deadline, beyond the time of the first host's preflight
+
+
+class HostCheck:
+    """Checks all hosts at the start of a run, and each host that returns or joins while the others train."""
+
+    def __init__(self, session: AgentSession, prepared: Prepared, log: RunLog) -> None:
+        self.session = session
+        self.log = log
+        self.expected = prepared.facts
+        self.job = Job(config=prepared.config, run_dir=str(log.folder.path), is_checked=True)
+        self.is_repeatable = False  # the first host has computed the same loss twice
+        self._timeouts: dict[Node, float] = {}  # of the running checks
+        self._retry_at = 0.0
+
+    def check_all(self, interrupts: Interrupts) -> None:
+        """Raise TaskError if a host computes another loss. Its workers report any other problem."""
+        nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
+        if len(nodes) < 2 or self.session.is_task_checked:
+            return
+        results: dict[Node, Facts | str | None] = dict.fromkeys(nodes)
+        while not all(results.values()):
+            results = {node: result or self._result(node) for node, result in results.items()}
+            self.log.on_idle()
+            if any(isinstance(event, StopRequested) for event in self.session.poll(POLL_S)) or interrupts.count:
+                raise Interrupted("Stopped before training started. Nothing was lost.")
+
+        for node, result in results.items():
+            if not isinstance(result, Facts):
+                self.log.emit("warning", text=f"Host {node.name} failed its check: {result}")
+            elif node is nodes[0]:
+                self.is_repeatable = math.isclose(result.first_loss, self.expected.first_loss, rel_tol=TOLERANCE / 10)
+            elif problem := self._compare(node, result):
+                raise TaskError(problem)
+
+    def poll(self) -> None:
+        """Advance the checks of new hosts, and admit those that pass."""
+        for node in self.session.nodes:
+            if node.state != "new" or time.monotonic() < self._retry_at:
+                continue
+            result = self._result(node) if node.slots else ""
+            problem = self._compare(node, result) if isinstance(result, Facts) else result
+            if problem:
+                self._retry_at = time.monotonic() + RETRY_S
+                self.log.emit(
+                    "warning", text=f"Host {node.name} is not ready, and Weft keeps trying. {problem}", once=True
+                )
+            elif result is not None:
+                node.state = "ready"
+                self.session.change = f"host {node.name} joined"
+
+    def _result(self, node: Node) -> Facts | str | None:
+        """Start a check unless one is running. Return its facts or its error, or None until it has ended."""
+        session = self.session
+        if node not in self._timeouts:
+            self._timeouts[node] = time.monotonic() + session.setup_s + CHECK_WAITS * self.job.config.deadline_s
+            session.start_check(node, msgspec.to_builtins(self.job))
+        match node.check_events:
+            case [Message(_, data), Exited()]:
+                facts = msgspec.convert(data["facts"], Facts, strict=False)
+                session.setup_s = max(session.setup_s, data["seconds"])
+                is_different, _ = differing(self.expected.samples, facts.samples)
+                result = "Its data() returns different examples than the first host's." if is_different else facts
+            case [Exited() as exited]:
+                result = failure_of(exited, "preflight").cause
+            case _:
+                if time.monotonic() > self._timeouts[node]:
+                    session.kill_check(node)
+                return None
+        del self._timeouts[node]
+        return result
+
+    def _compare(self, node: Node, facts: Facts) -> str:
+        """Return why the host must not train, or "". Only warn if its processor may round differently."""
+        expected = self.expected
+        if not self.is_repeatable or math.isclose(facts.first_loss, expected.first_loss, rel_tol=TOLERANCE):
+            return ""
+        text = (
+            f"Host {node.name} computes a loss of {facts.first_loss:.7g} on examples for which the first host computes "
+            f"{expected.first_loss:.7g}. Likely causes are an environment variable (forward it with --env NAME), a "
+            "configuration file or library version that differs, or a faulty device."
+        )
+        if facts.processor == expected.processor:
+            return text
+        self.log.emit(
+            "warning", text=f"{text} Training continues, because it has another processor ({facts.processor})."
+        )
+        return ""

@@ -1,0 +1,108 @@
+"""Decides from the processes' heartbeats whether a run has stalled."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from weft.clusters.base import Activity
+from weft.clusters.process_monitor import GRACE_S, ProcessMonitor
+from weft.comm.grace_period import EXTEND
+from weft.driver.supervision.failures import FailedAttempt, hang_of
+from weft.driver.supervision.hang_report import Hang
+from weft.resilience.failure_policy import Failure
+
+MIN_LIMIT_S = 1.0  # several heartbeats
+MAX_TICK_S = 0.5  # after a longer pause, the launcher was probably suspended
+BUSY_LIMITS = 10  # an endless loop and a hung GPU use the CPU too, so the other workers do not wait forever
+
+
+class Watchdog:
+    """Warns when a run makes no progress for ``--deadline``, and kills its processes if none of them is active.
+
+    Args:
+        warn: Receives the report on a run that is slow but active.
+        setup_s: The extra time for the first step, because ``data()`` may wait without any activity.
+        is_elastic: Whether the processes time out on their own when they wait for each other.
+
+    Attributes:
+        stall: The outcome of the attempt, once the watchdog has ended it.
+    """
+
+    def __init__(self, monitor: ProcessMonitor, warn: Callable[[Hang], None], setup_s: float, is_elastic: bool) -> None:
+        self.monitor = monitor
+        self.warn = warn
+        self.setup_s = setup_s
+        self.is_elastic = is_elastic
+        self.stall: FailedAttempt | None = None
+        self._polled_at = time.monotonic()
+        self._now = 0.0  # the other times are on this clock, which stands still while the launcher is suspended
+        self._progress_at = self._active_at = self._saving_at = 0.0
+        self._asked_at = math.inf  # for the stacks
+        self._warned_s = 0.0
+        self._beats: dict[int, tuple[Activity, float]] = {}
+
+    def on_progress(self) -> None:
+        self._progress_at = self._active_at = self._saving_at = self._now
+        self._asked_at = math.inf
+
+    def on_heartbeat(self, member: int, activity: Activity) -> None:
+        self._beats[member] = (activity, self._now)
+        if activity in ("advancing", "transferring"):
+            self.on_progress()
+        elif activity == "saving":
+            self._active_at = self._saving_at = self._now
+        elif activity == "busy":
+            self._active_at = self._now
+        if self.is_elastic and activity in ("saving", "transferring"):
+            self.monitor.session.signal(EXTEND)
+
+    def poll(self) -> None:
+        monitor = self.monitor
+        self._now += min(MAX_TICK_S, time.monotonic() - self._polled_at)
+        self._polled_at = time.monotonic()
+        now = self._now
+        limit_s = max(MIN_LIMIT_S, monitor.deadline_s) + self.setup_s
+        silent_s = now - self._progress_at
+        if silent_s < limit_s:
+            return
+
+        recent = {member: activity for member, (activity, at) in self._beats.items() if now - at < limit_s / 2}
+        workers = [member for member in monitor.alive if monitor.roles.get(member) == "worker"]
+        awaited = [member for member in workers if recent.get(member) != "waiting"]
+        if not workers or (self.is_elastic and awaited != workers):
+            return
+        is_idle = now - self._active_at >= limit_s
+        is_overdue = awaited != workers and now - self._saving_at >= BUSY_LIMITS * limit_s
+        is_warning_due = silent_s >= 2 * self._warned_s
+
+        # Collect the stacks before acting.
+        if self._asked_at == math.inf and (is_idle or is_overdue or is_warning_due):
+            self._asked_at = now
+            monitor.snapshots = {}
+            monitor.session.request_stacks()
+        if now - self._asked_at < (0 if len(monitor.snapshots) == len(monitor.roles) else 2 * GRACE_S):
+            return
+        self._asked_at = math.inf
+
+        # A process sends no heartbeats before it has started, or while native code holds the GIL.
+        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state == "R"]
+        if any(member in running or member not in self._beats for member in awaited):
+            self._active_at = now
+            is_idle = False
+
+        failure = Failure(
+            (awaited or workers)[0],
+            kind="DeadlineExceeded",
+            message=f"The run has made no progress for {silent_s:.0f} s.",
+            is_shared=awaited in ([], workers),
+        )
+        hang = hang_of(monitor, failure)
+        monitor.snapshots = {}
+        if is_idle or is_overdue:
+            self.stall = FailedAttempt(failure, [], hang, time.monotonic())
+            monitor.kill("the run has stalled")
+        elif is_warning_due:
+            self._warned_s = silent_s
+            self.warn(hang)

@@ -1,0 +1,89 @@
+"""A thread that tells the launcher's watchdog what this process is doing."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+
+from weft.clusters.base import Activity, ProcessHandle
+from weft.clusters.message_pipe import Closed
+from weft.comm.grace_period import EXTEND, GRACE, TICK_S
+from weft.machine.linux import tcp_bytes, thread_usage
+from weft.utils.tracebacks import PACKAGE
+
+BEATS = 10  # per --deadline
+#: Less than this is the noise of polling loops and keep-alive messages. The kernel counts CPU time in steps of 0.01 s.
+MIN_CPU_SHARE = 0.02
+MIN_CPU_S = 0.015
+MIN_BYTES_PER_S = 4096
+
+COMMUNICATION = f"{PACKAGE}/comm/"
+STORAGE = (f"{PACKAGE}/storage/", f"{PACKAGE}/resilience/checkpoint", f"{PACKAGE}/clusters/gateway.py")
+
+
+class Heartbeat(threading.Thread):
+    """Reports an ``Activity`` at regular intervals, and measures it only while ``step()`` and the calls stand still.
+
+    It reads the threads' stacks and the kernel's counters, so that neither the transports nor the task report anything.
+    """
+
+    def __init__(self, handle: ProcessHandle, deadline_s: float, step: Callable[[], int]) -> None:
+        super().__init__(name="heartbeat", daemon=True)
+        self.handle = handle
+        self.deadline_s = deadline_s
+        self.interval_s = max(TICK_S, deadline_s / BEATS)
+        self.step = step
+        self._position: object = None
+        self._usage: dict[int, tuple[float, int]] = {}
+        self._bytes: dict[str, int] = {}
+        signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
+
+    def run(self) -> None:
+        with contextlib.suppress(Closed):
+            while True:
+                self.handle.send({"activity": self.measure()})
+                for _ in range(round(self.interval_s / TICK_S)):
+                    time.sleep(TICK_S)
+                    GRACE.tick(self.deadline_s)
+
+    def measure(self) -> Activity:
+        position = (self.step(), self.handle.last_call)
+        if position != self._position:
+            self._position = position
+            self._usage = {}
+            return "advancing"
+
+        usage = thread_usage(os.getpid())
+        transferred = tcp_bytes()
+        old_usage = self._usage or usage
+        old_bytes = self._bytes if self._usage else transferred
+        self._usage = usage
+        self._bytes = transferred
+        if any(
+            count - old_bytes.get(name, 0) > MIN_BYTES_PER_S * self.interval_s for name, count in transferred.items()
+        ):
+            return "transferring"
+        if is_inside(threading.main_thread(), COMMUNICATION):
+            return "waiting"
+        if is_inside(threading.main_thread(), STORAGE):
+            return "saving"
+
+        polling = {each.native_id for each in threading.enumerate() if each is self or is_inside(each, COMMUNICATION)}
+        for thread in usage.keys() - polling:
+            cpu_s, io = usage[thread]
+            old_cpu_s, old_io = old_usage.get(thread, (0, 0))
+            if io > old_io or cpu_s - old_cpu_s > max(MIN_CPU_S, MIN_CPU_SHARE * self.interval_s):
+                return "busy"
+        return "idle"
+
+
+def is_inside(thread: threading.Thread, paths: str | tuple[str, ...]) -> bool:
+    """Return True if the thread's stack has a frame whose file name starts with one of ``paths``."""
+    top = sys._current_frames().get(thread.ident or 0)
+    return top is not None and any(frame.f_code.co_filename.startswith(paths) for frame, _ in traceback.walk_stack(top))
