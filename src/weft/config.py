@@ -85,7 +85,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     checkpoint_copy: str = ""  # the absolute path of a folder for a second copy of the checkpoints
     keep_best: str = ""  # a validation metric
     stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
-    # None restarts after a process is killed or frozen, as long as the run makes progress (see failure_policy.decide).
+    # None restarts after an infrastructure fault, as long as the run makes progress (see failure_policy.decide).
     restarts: int | None = None
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last

@@ -105,7 +105,7 @@ def run(
         port: With ``link="tcp"``, worker r listens on ``port + r``. 0 picks free ports.
         collective: The all-reduce algorithm over TCP: "direct", "tree", "ring", "halving" or "auto".
         threads: Compute threads per worker.
-        deadline_s: The timeout for every wait of one process on another.
+        deadline_s: The time without progress after which the run restarts.
         save_every: Steps between checkpoints. None or "auto" adapts to the cost of saving, and 0 saves only at the end.
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
         keep: The number of checkpoints to keep.

@@ -219,7 +219,8 @@ def decide(
         set_aside: The failure in ``stalled`` after which a GPU or a host was set aside, if any.
         is_stopping: Whether the user has asked the run to stop.
     """
-    who, kind = f"{failure.role} {failure.member}", getattr(errors, failure.kind, None)
+    who = f"{failure.role} {failure.member}" if failure.member >= 0 else failure.role
+    kind = getattr(errors, failure.kind, None)
     if isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError):
         return Decision("end", f"{failure.kind} would occur again" if restarts else "")
     if is_stopping or not (is_automatic and failure.is_infrastructure if restarts is None else restarted < restarts):
