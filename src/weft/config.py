@@ -87,6 +87,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
     # None restarts after a process is killed or frozen, as long as the run makes progress (see failure_policy.decide).
     restarts: int | None = None
+    skip_bad_steps: int = 0  # the most steps to skip because they are non-finite in their replay too
+    skipped_steps: list[int] = []  # filled in by Weft
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
     trace: bool = False  # record spans and write trace.json at the end
@@ -130,7 +132,17 @@ SETTING_NAMES = tuple(
     name
     for name in Config.__struct_fields__
     if name
-    not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured", "grain_bytes", "gathers_bf16")
+    not in (
+        "task",
+        "pattern",
+        "pattern_options",
+        "cluster",
+        "faults",
+        "measured",
+        "skipped_steps",
+        "grain_bytes",
+        "gathers_bf16",
+    )
 )
 
 #: The settings that are the same for all runs of a comparison.

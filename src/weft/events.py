@@ -196,6 +196,13 @@ class WarningPayload(TypedDict):
     once: NotRequired[bool]  # the launcher drops the event if it has already logged the same text
 
 
+class BadStepPayload(TypedDict):
+    """The loss, a gradient or the update of a step was non-finite on these ranks."""
+
+    step: int
+    ranks: list[int]
+
+
 class TrackerPayload(TypedDict):
     """A tracker's message. It is displayed but not stored."""
 

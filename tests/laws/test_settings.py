@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 import torch
 from tests.clusters import test_hosts_faults, test_torchrun
+from tests.driver.supervision import test_replays
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
@@ -51,7 +52,7 @@ BASE_OPTIONS = {
 }
 PROCESSES: dict[str, Any] = {"cluster": "local"}
 #: Fields of ``Config`` that users do not set, or that have their own table.
-NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "grain_bytes", "gathers_bf16"}
+NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "skipped_steps", "grain_bytes", "gathers_bf16"}
 
 # -- effects
 
@@ -486,8 +487,9 @@ REJECTED = [
 ]
 # fmt: on
 
-#: Settings that need several hosts or a client. The tests that they map to cannot pass if they are ignored.
+#: Settings that need several hosts, a client or bad data. Their tests cannot pass if they are ignored.
 TESTED_ELSEWHERE = {
+    "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
     "insecure": test_torchrun.test_two_hosts_end_with_the_parameters_of_local,
     "metrics_port": test_exporters.test_prometheus_scrapes_a_run_that_goes,

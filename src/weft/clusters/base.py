@@ -272,6 +272,7 @@ class Session(ABC):
     agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
     is_local: bool = True  # whether the launcher itself starts all processes, so that they can use the run folder
     hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, after ``place``
+    host_names: Sequence[str] = ()  # by process; empty if all run here
     change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
     is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task

@@ -30,7 +30,6 @@ class CodecInfo:
     wants_momentum: bool = False  # works better on momentum than on gradients (see MomentumCorrection)
     needs_momentum: bool = False  # rejected if the optimizer has no momentum to take over
     biased: bool = True  # needs error feedback; mirrors Codec.biased
-    narrow: bool = False  # gradients may exceed the codec's range
 
     def usage(self, name: str) -> str:
         return name + "".join(
@@ -57,7 +56,6 @@ CODECS: dict[str, CodecInfo] = {
     "fp16": CodecInfo(
         "send float16, which halves the bytes; overflows above 65504 and underflows below 6e-8",
         biased=False,
-        narrow=True,
     ),
     "int8": CodecInfo("8 bits per element, scaled in blocks of 1024"),
     "qsgd": CodecInfo(

@@ -63,6 +63,7 @@ def run(
     keep_best: str = "",
     stop_early: str = "",
     restarts: int | None = None,
+    skip_bad_steps: int = 0,
     hosts: str | Sequence[str] = "",
     min_workers: int = 1,
     max_workers: int = 0,
@@ -114,6 +115,7 @@ def run(
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
         restarts: The maximum number of restarts after any failure. None restarts only after a process was killed or
             frozen, for as long as the run makes progress. 0 disables all restarts, including those of servers.
+        skip_bad_steps: Skip up to this many steps whose loss or gradient is non-finite in a replay too.
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
@@ -191,6 +193,7 @@ def resume(
     keep_best: str | None = None,
     stop_early: str | None = None,
     restarts: int | None = None,
+    skip_bad_steps: int | None = None,
     min_workers: int | None = None,
     max_workers: int | None = None,
     join_at: str | None = None,

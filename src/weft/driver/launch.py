@@ -219,7 +219,8 @@ def train(
             prepared = dataclasses.replace(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)
             )
-        saved = registry.build(folder.config().pattern, folder.config().pattern_options) if resumes else None
+        previous = folder.config() if resumes else None
+        saved = registry.build(previous.pattern, previous.pattern_options) if previous else None
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
         folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))
@@ -227,7 +228,7 @@ def train(
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes:
             folder.write(DATA, prepared.facts.indexes)
-        return supervise(prepared, folder, session, observers, interrupts, found)
+        return supervise(prepared, folder, session, observers, interrupts, found, previous)
 
 
 def new_name(config: Config, launch: str) -> str:

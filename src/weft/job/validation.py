@@ -56,6 +56,7 @@ def check(config: Config) -> None:
     _at_least("min-workers", config.min_workers, 1)
     _at_least("max-workers", config.max_workers, 0)
     _at_least("restarts", config.restarts or 0, 0)
+    _at_least("skip-bad-steps", config.skip_bad_steps, 0)
     _at_least("eval-every", config.eval_every, 0)
     parse_criterion(KEEP_BEST, config.keep_best)
     parse_criterion(STOP_EARLY, config.stop_early)
@@ -81,6 +82,12 @@ def check(config: Config) -> None:
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
+    if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.replays_bad_steps):
+        raise Incompatible(
+            "--skip-bad-steps restarts all workers to replay a step, so it needs restarts and one of the patterns "
+            "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "
+            "--skip-bad-steps 0."
+        )
     if config.checkpoint_copy and getattr(pattern, "privacy", None):
         raise Incompatible(
             "--checkpoint-copy is not supported under differential privacy, because a run resumed from the copy would "

@@ -291,6 +291,8 @@ class Recovery(Aspect[P_co]):
 
     #: Whether its processes can agree on a snapshot (``SafePoint.snapshot``). Otherwise it saves at fixed steps.
     takes_snapshots = False
+    #: Whether a non-finite step can be replayed and skipped. All workers must share one ``GradientAllReduce``.
+    replays_bad_steps = False
 
     @property
     def is_reproducible(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import FileIO
 from typing import Any
@@ -27,6 +27,7 @@ class RunLog:
     def __init__(self, folder: RunFolder, observer: Observer, totals: RunTotals) -> None:
         self.folder, self.observer, self.totals = folder, observer, totals
         self._events = EventLog(folder.events)
+        self.listeners: list[Callable[[Event], None]] = []
         self._outputs: dict[int, FileIO] = {}
         self._losses = LossAggregator(0)
         self._has_write_failed = False
@@ -66,6 +67,8 @@ class RunLog:
                 self._unwritten.popleft()
         self.totals.add(event)
         self.observer.on_event(event)
+        for listener in self.listeners:
+            listener(event)
         if event.kind == "view" and "members" in event.values:
             self._losses = LossAggregator(len(event.values["members"]))
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):

@@ -20,6 +20,7 @@ class RunTotals(RunState):
         self.total_steps = total_steps
         self.lead = lead
         self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
+        self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
         self.saving_s = 0.0
 
@@ -61,6 +62,7 @@ class RunTotals(RunState):
                 earlier.add(event)
         self.earlier_s = earlier.earlier_s
         self.losses = earlier.losses
+        self.logged.update(self.losses)
         self.rewind(step)
 
     @property

@@ -51,7 +51,7 @@ class Reporter:
         self.handle, self.usage, self.clock, self.step = handle, usage, clock, 0
         self.rank, self.world, self.leads = handle.spec.member, world, handle.spec.member == lead
         self._flushed_s = self._sampled_s = clock()
-        self._has_global_loss, self._start_step = True, 0
+        self._has_global_loss, self.saved_step = True, 0
         self._clear()
 
     def _clear(self) -> None:
@@ -63,7 +63,7 @@ class Reporter:
         self.handle.send({"event": msgspec.to_builtins(event)})
 
     def begin(self, step: int) -> None:
-        self.step = self._start_step = step
+        self.step = self.saved_step = step
         self._clear()
         self.send("started", pid=os.getpid())
         self.sample()
@@ -84,7 +84,8 @@ class Reporter:
             self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
         if r.memory is not None:
             self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
-        if self.clock() - self._flushed_s >= TICK_S or self.step == self._start_step + 1:
+        # The first step after a save is reported at once, so that a restart has a loss to compare with.
+        if self.clock() - self._flushed_s >= TICK_S or self.step == self.saved_step + 1:
             self.flush()
 
     def flush(self) -> None:

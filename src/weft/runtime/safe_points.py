@@ -41,6 +41,7 @@ def drive(points: Any, saver: Saver, link: Link, board: Scoreboard, spans: Spans
                 return
             if point.snapshot and not (point.ended or point.stop):
                 reporter.flush()  # a restart does not repeat these steps, so they must be reported now
+                reporter.saved_step = point.version
                 with span("save"):
                     saver.snapshot(point, link, board.scores)
         except LeadershipLost:

@@ -88,6 +88,7 @@ SETTINGS: dict[str, RunSetting] = {
         "Maximum number of restarts after any failure, including an exception in the task.",
         unset="restart when a process is killed or frozen",
     ),
+    "skip_bad_steps": RunSetting("Skip up to this many steps whose loss or gradient is non-finite in a replay too."),
     "hosts": RunSetting(
         "Train on these machines through ssh, as in a,b:4 for one worker on a and four on b. @FILE reads them from a "
         "file. A host with :0 runs only parameter servers.",

@@ -15,6 +15,7 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
     pattern = registry.build(config.pattern, config.pattern_options)
     workers, *others = roles = pattern.roles(config.workers)
     names, warnings = session.place(workers.count, sum(role.count for role in others), max(r.replicas for r in roles))
+    session.host_names = names
     needs_folder = "--check-equivalence" if config.check_equivalence else "Differential privacy"
     if (config.check_equivalence or getattr(pattern, "privacy", None)) and not session.is_first_worker_here:
         raise Incompatible(

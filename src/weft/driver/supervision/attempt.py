@@ -28,6 +28,7 @@ from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt
 from weft.driver.supervision.join_listener import JoinRequest
 from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
+from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.errors import Interrupted
@@ -52,6 +53,7 @@ class SupervisedRun:
     interrupts: Interrupts
     log: RunLog
     limit: RestartLimit
+    replays: Replays
     join_server: JoinServer | None  # None unless workers may join
     saver: BackgroundSaver
     resizer: Resizer | None  # None if the pattern or the cluster cannot change size this way

@@ -9,6 +9,7 @@ import time
 
 from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
+from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
@@ -16,6 +17,7 @@ from weft.driver.supervision.attempt import Attempt, SupervisedRun
 from weft.driver.supervision.background_saver import BackgroundSaver
 from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
 from weft.driver.supervision.join_server import EndNotice, open_join_server
+from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import result_of
@@ -35,11 +37,12 @@ def supervise(
     observer: Observer,
     interrupts: Interrupts,
     found: NewestCheckpoint | None = None,
+    previous: Config | None = None,
 ) -> RunResult:
     """Start the processes, supervise them to the end, and return the result.
 
-    ``found`` is the checkpoint to resume from, if any. Raises MemberFailed if a process fails and the run cannot be
-    restarted, and Interrupted if the user stops it.
+    ``found`` is the checkpoint to resume from, if any, and ``previous`` holds the settings before the resume. Raises
+    MemberFailed if a process fails and the run cannot be restarted, and Interrupted if the user stops it.
     """
     config = prepared.config
     started = time.monotonic()
@@ -62,6 +65,7 @@ def supervise(
                 interrupts=interrupts,
                 log=log,
                 limit=limit,
+                replays=Replays(log, session, previous or config),
                 join_server=join_server,
                 saver=saver,
                 resizer=resizer,
@@ -118,6 +122,7 @@ def train(run: SupervisedRun, found: NewestCheckpoint | None) -> SupervisedRun:
                 found = roll_back(run, "another host was lost with its part of the snapshot")
         if number and found and run.prepared.facts.unsaved:
             run.log.emit("warning", text=f"The restart may change the result. {run.prepared.facts.unsaved}")
+        run.replays.begin_attempt(run.prepared, is_restart=number > 0)
         attempt = Attempt(run, number, found, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
         if failed is not None:
@@ -141,6 +146,12 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     workers = run.prepared.config.workers
     log_failure(failed, run.folder, log)
     run.saver.begin_restart()
+
+    # Replay or skip a non-finite step.
+    reason = run.replays.reason_to_restart(run.limit, run.saver.newest_step())
+    if reason and not run.interrupts.count:
+        run.limit.restarted += 1
+        return roll_back(run, reason)
 
     # Missing data on another host is a mistake in the setup, which a restart cannot fix.
     first = failed.culprit

@@ -398,6 +398,10 @@ class AllReduceCosts(CostModel[AllReduce]):
 class AllReduceRecovery(Recovery[AllReduce]):
     takes_snapshots = True
 
+    @property
+    def replays_bad_steps(self) -> bool:  # type: ignore[override]
+        return not self.pattern.combine.robust  # a robust rule discards non-finite gradients
+
     def byzantine_tolerance(self, config: Config) -> int:
         return self.pattern.combine.max_byzantine(config.workers)
 

@@ -56,7 +56,7 @@ from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.preflight.written_parameters import parameter_write_warning
-from weft.patterns.training.attributes.attribute_state import abbreviate_names
+from weft.patterns.training.attributes.attribute_state import abbreviate_names, input_state_warning
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.gpu_clock import synchronized_time
@@ -261,7 +261,7 @@ def collect_facts(
         samples=samples,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
         recomputed_bytes=recomputed * local_batch // microbatch,
-        unsaved=step.unsaved,
+        unsaved=step.unsaved or input_state_warning(task, data.train),
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
         evaluates_with_state=evaluation.has_state,

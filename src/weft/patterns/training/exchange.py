@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from weft.patterns.context import Context, Resume, StepReport
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.collected_gradients import dense
+from weft.patterns.training.flat_buffers import all_finite, local_tensors
 from weft.patterns.training.running_buffers import ModelBuffers
 from weft.patterns.update import Update
 
@@ -74,11 +75,8 @@ class WorkerModel:
         return {"optimizer": self.optimizer_state(), ATTRIBUTES: attributes}
 
     def non_finite_parameters(self) -> list[str]:
-        """Return the names of this worker's trainable parameters that contain NaN or infinity.
-
-        Model-parallel replicas override this method with a collective that checks the shards of all ranks.
-        """
-        return [n for n, p in self.params.items() if not torch.isfinite(p).all()]
+        """Return the names of this worker's trainable parameters that contain NaN or infinity."""
+        return [n for n, p in self.params.items() if not all_finite(local_tensors([p]))]
 
     @property
     def seconds(self) -> float:
@@ -107,6 +105,8 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
     snapshot: bool = False
     #: The ranks that write local state to a checkpoint, in addition to the common state that rank 0 writes.
     writers: Sequence[int] = ()
+    #: The loop's ``FiniteCheck``, if the pattern replays bad steps.
+    finite_check: Any = None
 
     def agree(self, flags: Sequence[float]) -> None:
         """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""

@@ -128,6 +128,12 @@ def owns_storage(p: Tensor) -> bool:
     return p.is_contiguous() and p.untyped_storage().nbytes() == p.numel() * p.element_size()
 
 
+def local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the tensors that are not empty on this worker, with each DTensor replaced by its local shard."""
+    shards = (getattr(t, "_local_tensor", t) for t in tensors)
+    return [t for t in shards if t.numel()]
+
+
 def all_finite(tensors: Iterable[Tensor]) -> bool:
     """Return True if every element is finite. The sum is checked first, because that is faster."""
     return all(math.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)

@@ -29,10 +29,10 @@ from weft.patterns.training.compressed_buffers import (
     take_momentum,
 )
 from weft.patterns.training.exchange import Exchange, WorkerModel, request_flags
+from weft.patterns.training.finite_check import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
 from weft.patterns.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
 from weft.patterns.update import Dense, Entry, SparseEntry, Update, multiply
-from weft.task import Task
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
@@ -147,9 +147,7 @@ class GradientAllReduce(Exchange):
         self.flat: FlatBuffers | None = None
         self.compress = compress
         self.took_momentum = False
-        self.narrow = compress != NONE and parse(compress).choice.narrow
         self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
-        self.last_local_update: Update | None = None  # the last local gradients, kept if the codec's dtype may overflow
         if link.world == 1:
             return
         self.flat = self._make_buffers()
@@ -182,6 +180,8 @@ class GradientAllReduce(Exchange):
         )
 
     def gradients(self, update: Update) -> Update:
+        if self.finite_check is not None:
+            self.finite_check.observe(update)
         return self._join(update) if self.link.world > 1 else self._rescale_local(update)
 
     def _rescale_local(self, update: Update) -> Update:
@@ -243,7 +243,6 @@ class GradientAllReduce(Exchange):
         self.running.finish(correction)
         if any(late_buffers):
             self.reduce_late_buffers(replica.local_weight / replica.total_examples, correction)
-        self.last_local_update = update if self.narrow else None
         return self._combined(update, correction, present)
 
     def _exchange(self, beside: list[Tensor]) -> None:
@@ -279,51 +278,21 @@ class GradientAllReduce(Exchange):
     def _check(self, losses: list[float], weights: list[float]) -> None:
         if math.isfinite(sum(losses)) and sum(weights) > 0:
             return
+        if self.finite_check is not None:
+            self.finite_check.verify()
         step = self.replica.step
         broken = self.replica.non_finite_parameters()
         if broken and step > 0:
-            why = (
-                (
-                    f"The gradients of step {step} were finite but their sum was not, because compress={self.compress} "
-                    "overflows above 65504. Use bf16 or int8."
-                )
-                if self._overflowed()
-                else (
-                    f"A gradient of step {step} was NaN or infinite, although the loss was finite at that step. Look "
-                    "for sqrt, log, norm or a division at 0 in the loss, lower the learning rate, or call "
-                    "torch.autograd.set_detect_anomaly(True) in the task to find the operation."
-                )
-            )
-            more = f" and {len(broken) - 1} more" if len(broken) > 1 else ""
             raise TaskError(
                 f"The loss is {losses[0]} at step {step + 1}, because parameters were already non-finite before that "
-                f"step. This affects {broken[0]!r}{more}. {why}"
+                f"step, such as {broken[0]!r}. A gradient of step {step} was probably NaN or infinite. "
+                f"{GRADIENT_ADVICE} {CODEC_ADVICE}"
             )
         for rank, loss in zip(self.ranks, losses, strict=True):
             if not math.isfinite(loss):
-                uncounted = math.isnan(loss) and type(self.replica.ctx.task).num_examples is Task.num_examples
-                hint = (
-                    " If the loss averages over only some targets (ignore_index, a mask), this worker's batch may "
-                    "have had no such targets. Define num_examples(self, batch) to return how many there are."
-                )
-                raise TaskError(
-                    f"The loss is {loss} on rank {rank} at step {step + 1}, so no update was made. Lower the learning "
-                    "rate, set -o clip_norm=1.0, or check the examples of that step." + hint * uncounted
-                )
+                raise TaskError(MESSAGES[LOSS].format(value=loss, where=f"rank {rank} at step {step + 1}"))
         if sum(weights) <= 0:
             raise zero_weight_error(sum(weights), f"at step {step + 1}")
-
-    def _overflowed(self) -> bool:
-        """Return True if the codec's reduced precision is to blame for the non-finite parameters.
-
-        That is the case if every rank's gradients in the previous step were finite before compression. This may run a
-        collective, so all ranks must call it together.
-        """
-        if self.last_local_update is None:
-            return False
-        non_finite = torch.tensor(float(not all(t.isfinite().all() for t in self.last_local_update.tensors())))
-        self.link.all_reduce([non_finite], op="max")
-        return not non_finite
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
         assert self.flat is not None

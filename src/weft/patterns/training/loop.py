@@ -19,6 +19,7 @@ from weft.config import COMMON_PART, part_of
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.training.exchange import Exchange
+from weft.patterns.training.finite_check import FiniteCheck
 from weft.patterns.training.optimizers.metric_schedule import step_on_scores
 from weft.patterns.training.replica import Replica
 from weft.patterns.training.traffic_meter import Meter
@@ -48,6 +49,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
 
     def checkpoint_parts() -> dict[str, Any]:
         exchange.flush()
+        if exchange.finite_check is not None:
+            exchange.finite_check.verify()
         common = replica.state() | {"exchange": exchange.state()}
         result: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
         if ctx.rank in exchange.writers:
@@ -80,6 +83,8 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             scored=step_schedule,
         )
 
+    if ctx.pattern.recovery.replays_bad_steps and ctx.watch is None:  # a watcher reports bad gradients itself
+        exchange.finite_check = FiniteCheck(replica)
     step_schedule = partial(step_on_scores, replica.schedule)
     first_step = replica.step + 1
     memory = replica.memory
@@ -99,15 +104,19 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             if memory is not None:
                 memory.begin()
 
-            # Run forward and backward on the local batch, and exchange the gradients.
-            update = exchange.gradients(replica.gradients())
-            if ctx.watch is not None:
-                ctx.watch(replica, exchange, update)
+            if ctx.config.skip_bad_steps and replica.step + 1 in ctx.config.skipped_steps:
+                replica.feed.next()
+                replica.advance()
+            else:
+                # Run forward and backward on the local batch, and exchange the gradients.
+                update = exchange.gradients(replica.gradients())
+                if ctx.watch is not None:
+                    ctx.watch(replica, exchange, update)
 
-            # Step the optimizer, and exchange the parameters.
-            replica.apply(update)
-            del update  # free these gradients before the next step allocates its own
-            exchange.after_step(replica.step)
+                # Step the optimizer, and exchange the parameters.
+                replica.apply(update)
+                del update  # free these gradients before the next step allocates its own
+                exchange.after_step(replica.step)
             ended = has_ended()
             if ended or exchange.stop:
                 exchange.flush()

@@ -33,7 +33,6 @@ from weft.patterns.training.collected_gradients import assign_gradients, collect
 from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, report_once, weighted_batch
 from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
-from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gpu_clock import GpuClock
 from weft.patterns.training.huggingface_meta import huggingface_meta
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -72,6 +71,8 @@ class Replica(WorkerModel):
     why_buffers_fixed = ""
     #: Why training must end before the last step. All ranks must set it in the same step.
     why_ended = ""
+    #: The examples of the latest local batch.
+    indices: Indices
 
     def __init__(
         self, ctx: Context, *, accumulate: int = 1, autocast: str = "none", chain: Sequence[Transform] = ()
@@ -154,6 +155,7 @@ class Replica(WorkerModel):
         if (gpu := self.gpu) is not None:
             gpu.lap("between steps")
         draw = self.feed.next()
+        self.indices = draw.indices
         self.epoch_ended = draw.last
         is_alone = self.averaged_over == 1
         self.total_examples = float(len(draw.indices)) if is_alone else draw.total * (self.averaged_over / self.shares)
@@ -270,9 +272,7 @@ class Replica(WorkerModel):
         if update is not self.attached or self.sparse:
             assign_gradients(update, self.stepped)
         self.step_optimizer()
-        if self.schedule is not None:
-            self.schedule.step()
-        self.step += 1
+        self.advance()
         if gpu is not None:
             gpu.lap("optimizer")
         ended = time.perf_counter()
@@ -281,6 +281,12 @@ class Replica(WorkerModel):
         self.report.compute_s += self.optimizer_step_s
         if self.spans is not None:
             self.spans.add("optimizer", start, ended)
+
+    def advance(self) -> None:
+        """Move the scheduler and the step count to the next step."""
+        if self.schedule is not None:
+            self.schedule.step()
+        self.step += 1
 
     def step_optimizer(self) -> None:
         with optimizer_step_rng(self.seed, self.step) if self.ctx.facts.optimizer.is_random else NULL_CONTEXT:
@@ -402,8 +408,12 @@ def replica_state(replica: Replica) -> dict[str, Any]:
 
 def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
     """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
-    if all_finite(getattr(p, "to_local", p.detach)() for p in replica.params.values()):
+    if not replica.non_finite_parameters():
         if missing := replica.feed.missing(batch):
+            ctx = replica.ctx
+            if ctx.pattern.recovery.replays_bad_steps:
+                ctx.emit("bad_step", step=replica.step + 1, ranks=[ctx.rank])
+                missing += f"\nRank {ctx.rank} had the training examples {replica.indices.tolist()}."
             raise DataError(f"The loss is {loss} at step {replica.step + 1}: {missing}")
 
 

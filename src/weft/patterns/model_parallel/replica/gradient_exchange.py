@@ -49,12 +49,6 @@ class SplitMean(GradientAllReduce):
             cast(Any, held), self.copies, self.compress, seed=replica.seed, steps=steps, whole=uncompressed
         )
 
-    def _join(self, update: Update) -> Update:
-        joined = super()._join(update)
-        if self.last_local_update is not None:
-            self.last_local_update = local_parts(update)
-        return joined
-
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
         """Create the object that synchronizes running buffers, such as BatchNorm statistics.
 

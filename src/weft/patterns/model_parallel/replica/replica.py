@@ -258,12 +258,6 @@ class SplitReplica(Replica):
             return ()
         return update.entries
 
-    def non_finite_parameters(self) -> list[str]:
-        own = {n for n, p in self.params.items() if not local(p).isfinite().all()}
-        flags = torch.tensor([float(n in own) for n in self.names])
-        self.link.all_reduce([flags], op="max")
-        return [n for n, flag in zip(self.names, flags.tolist(), strict=True) if flag]
-
     # Pipeline
 
     def _compute_in_stages(

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import partial
+from io import IOBase
 from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple, cast
 
@@ -315,6 +316,20 @@ def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
         "resets it. Keep per-parameter state in optimizer.state[parameter] and model state in a buffer "
         "(register_buffer). Or use --pattern allreduce, which saves it."
     )
+
+
+def input_state_warning(task: Task, dataset: Any) -> str:
+    """Return a warning if the task holds an iterator, or its training set a random generator. Neither is saved."""
+    for holder, kinds in ((task, Iterator), (dataset, GENERATORS)):
+        for name, value in getattr(holder, "__dict__", {}).items():
+            if isinstance(value, kinds) and not (
+                isinstance(value, IOBase) or any(map(has_state_dict, (holder, value)))
+            ):
+                return (
+                    f"Checkpoints do not hold {type(holder).__name__}.{name}, so a resumed run resets it. If training "
+                    "draws from it, sample with the global generator of torch or NumPy instead."
+                )
+    return ""
 
 
 def reset_state_warning(names: Sequence[str]) -> str:

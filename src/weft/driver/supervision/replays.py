@@ -1,0 +1,115 @@
+"""Uses repeated steps to tell hardware faults from bad batches, and to verify that a restart lost no state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from operator import attrgetter
+
+from weft.clusters.base import Session
+from weft.config import Config
+from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.restarts import RestartLimit
+from weft.events import Event, losses_of
+from weft.report.run_log import RunLog
+
+KEPT_LOSSES = 100_000
+MAX_REPLAYS = 5  # from one snapshot, in case every replay fails at another step
+#: The settings that may change the losses of repeated steps.
+numeric_settings = attrgetter("workers", "pattern", "pattern_options", "device", "save_every", "eval_every")
+
+
+class Replays:
+    """Decides whether to replay or skip a non-finite step, and compares repeated steps with their logged losses.
+
+    ``config`` holds the settings with which the steps in the log were trained.
+    """
+
+    def __init__(self, log: RunLog, session: Session, config: Config) -> None:
+        self.log = log
+        self.session = session
+        self.config = config
+        self.skipped = list(config.skipped_steps)
+        self.suspects: dict[int, str] = {}  # the affected workers of each step whose replay is pending
+        self.counts = Counter[int]()  # the replays from each saved step
+        self.expected: dict[int, float] = {}
+        log.listeners.append(self.on_event)
+
+    def begin_attempt(self, prepared: Prepared, is_restart: bool) -> None:
+        """Record the steps to skip, and choose the losses that the attempt must reproduce."""
+        config = prepared.config
+        totals = self.log.totals
+        if config.skipped_steps != self.skipped:
+            config.skipped_steps[:] = self.skipped
+            self.log.folder.write_config(config)
+
+        # Other processors and parallel kernels round differently, and training soon amplifies the difference.
+        is_exact = is_restart and self.session.is_local and prepared.facts.device == "cpu" and config.threads == 1
+        self.tolerance = 1e-9 if is_exact else 1e-3
+        self.expected = {step: loss for step, loss in totals.logged.items() if is_exact or step <= totals.step + 2}
+        if (
+            numeric_settings(config) != numeric_settings(self.config)
+            or "auto" in (config.balance, self.config.balance)
+            or not prepared.pattern.recovery.is_reproducible  # this includes differential privacy
+            or prepared.pattern.workload.has_remote_data
+        ):
+            self.expected.clear()
+        totals.logged.clear()
+        self.config = config
+        self.bad_step = 0  # the non-finite step that ends this attempt
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "bad_step":
+            self.bad_step = event.values["step"]
+            self.workers = " or ".join(map(self._name, event.values["ranks"]))
+        for step, loss in losses_of(event):
+            self.log.totals.logged[step] = loss
+            self.log.totals.logged.pop(step - KEPT_LOSSES, None)
+            logged = self.expected.pop(step, loss)
+            if abs(loss - logged) > self.tolerance * max(1, abs(logged)):
+                self.expected.clear()
+                self.log.emit(
+                    "warning",
+                    text=f"Step {step} was repeated with a loss of {loss:.10g} instead of {logged:.10g}, so the result "
+                    "may differ from an undisturbed run. Likely causes are state that no checkpoint holds (in a "
+                    "Dataset, an iterator or a global variable), changed code or data, or faulty hardware.",
+                )
+            self._confirm(step - 1)  # a bad step may be noticed only in the next one
+        if event.kind == "saved":
+            self._confirm(event.step)
+
+    def reason_to_restart(self, limit: RestartLimit, saved_step: int) -> str:
+        """Return why the run restarts from ``saved_step`` after a bad step, or "" to leave it to the failure policy."""
+        step = self.bad_step
+        config = self.config
+        if config.restarts is None:
+            may_restart = limit.recovers or config.skip_bad_steps > 0
+        else:
+            may_restart = limit.restarted < config.restarts
+        if not (step and may_restart) or self.counts[saved_step] >= MAX_REPLAYS:
+            return ""
+
+        if not self.suspects.pop(step, ""):
+            self.suspects[step] = self.workers
+            self.counts[saved_step] += 1
+            return f"replaying step {step}, which was non-finite"
+        text = f"Step {step} was non-finite in its replay too."
+        if len(self.skipped) >= config.skip_bad_steps:
+            self.log.emit("warning", text=f"{text} To skip it, resume with --skip-bad-steps {len(self.skipped) + 1}.")
+            return ""
+        self.skipped.append(step)
+        self.counts.clear()
+        self.log.emit("warning", text=f"{text} It is skipped ({len(self.skipped)} of at most {config.skip_bad_steps}).")
+        return f"skipping step {step}"
+
+    def _confirm(self, step: int) -> None:
+        """Report a hardware fault if ``step``, which is now known to be finite, was not finite before."""
+        if step in self.suspects:
+            self.log.emit(
+                "warning",
+                text=f"Step {step} was finite in its replay, which indicates a probable hardware fault on "
+                f"{self.suspects.pop(step)}. Test that hardware if this happens again.",
+            )
+
+    def _name(self, rank: int) -> str:
+        hosts = self.session.host_names
+        return f"worker {rank} on {hosts[rank]}" if hosts else f"worker {rank}"

@@ -1,0 +1,84 @@
+"""Detection of a non-finite loss, gradient or update, so that it never reaches a snapshot or a checkpoint."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from weft.comm.link import all_gather_object
+from weft.errors import TaskError
+from weft.patterns.training.flat_buffers import all_finite, local_tensors
+from weft.patterns.training.replica import Replica
+from weft.patterns.update import Update
+
+LOSS, GRADIENT, UPDATE = range(3)  # the phases of a step, in order
+GRADIENT_ADVICE = (
+    "Look for sqrt, log, norm or a division at 0 in the loss, lower the learning rate, or call "
+    "torch.autograd.set_detect_anomaly(True) in the task to find the operation."
+)
+CODEC_ADVICE = "If you compress gradients, note that compress=fp16 overflows above 65504. Use bf16 or int8."
+MESSAGES = (
+    "The loss is {value} on {where}, so no update was made. Lower the learning rate, set -o clip_norm=1.0, or check "
+    "the examples. If the loss averages over only some targets (ignore_index, a mask), a batch may have had no such "
+    "targets. Define num_examples(self, batch) to return how many there are.",
+    "A gradient is NaN or infinite on {where}, although the loss was finite. " + GRADIENT_ADVICE,
+    "Parameter {value!r} is NaN or infinite on {where}, although the gradients were finite. Lower the learning rate. "
+    + CODEC_ADVICE,
+)
+
+
+class FiniteCheck:
+    """Finds the step and the ranks at which training first became non-finite.
+
+    A step costs one read of the local gradients, and no communication. A GPU's result is read in the next step or
+    before a save, so that the host does not wait for the backward pass.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
+        self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
+        self.total = torch.zeros(())  # of the latest gradients
+
+    def observe(self, update: Update) -> None:
+        """Check the local loss and gradients. A finding makes the loss NaN, which the exchange shows to all ranks."""
+        replica = self.replica
+        losses = replica.report.losses
+        self._read_total()
+        self.step = replica.step + 1
+        self.indices = replica.indices
+        if not math.isfinite(losses[0]):
+            self._record(LOSS, str(losses[0]))
+
+        gradients = local_tensors(update.tensors())
+        if gradients and replica.gpu is not None:
+            self.total = torch.nn.utils.get_total_norm(gradients, math.inf).to("cpu", non_blocking=True)
+        elif not all_finite(gradients):
+            self._record(GRADIENT)
+        if self.findings:
+            losses[0] = math.nan
+
+    def verify(self) -> None:
+        """Raise TaskError for the earliest finding of any rank. All ranks must call this together."""
+        replica = self.replica
+        for name in set(replica.non_finite_parameters()).difference(self.masks):
+            self.findings.append((replica.step, UPDATE, name, ""))
+        self._read_total()  # reading the parameters has waited for the GPU
+        by_rank = all_gather_object(replica.link, min(self.findings, default=None))
+        if not any(by_rank):
+            return
+
+        step, phase, value, _ = min(filter(None, by_rank))
+        examples = {rank: own[3] for rank, own in enumerate(by_rank) if own and own[:2] == [step, phase]}
+        replica.ctx.emit("bad_step", step=step, ranks=list(examples))
+        where = f"rank {', '.join(map(str, examples))} at step {step}"
+        raise TaskError(MESSAGES[phase].format(value=value, where=where) + "".join(examples.values()))
+
+    def _read_total(self) -> None:
+        if not math.isfinite(self.total):
+            self._record(GRADIENT)
+
+    def _record(self, phase: int, value: str = "") -> None:
+        examples = f"\nRank {self.replica.ctx.rank} had the training examples {self.indices.tolist()}."
+        self.findings.append((self.step, phase, value, examples))
