@@ -219,8 +219,8 @@ def train(
             prepared = dataclasses.replace(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)
             )
-        previous = folder.config() if resumes else None
-        saved = registry.build(previous.pattern, previous.pattern_options) if previous else None
+        previous = folder.config() if resumes else prepared.config
+        saved = registry.build(previous.pattern, previous.pattern_options) if resumes else None
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
         folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))

@@ -19,7 +19,7 @@ from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
-from weft.testing import kill
+from weft.testing import raise_error
 
 STEPS = 6
 SAMPLER = Sampler(211, 24, 0, 1, 0)
@@ -164,7 +164,7 @@ def test_a_repeated_step_with_another_loss_is_reported_once(
 ) -> None:
     seen = Warnings()
     settings = SETTINGS | {"steps": 12, "save_every": 4, "run_dir": tmp_path / "run", "observer": seen}
-    settings["faults"] = [kill(rank=1, step=8)]
+    settings["faults"] = [raise_error(rank=1, step=8)]
     if resumed_workers:
         with pytest.raises(weft.MemberFailed):
             weft.run(task(), pattern, "inprocess", **settings)

@@ -31,7 +31,6 @@ class Replays:
         self.skipped = list(config.skipped_steps)
         self.suspects: dict[int, str] = {}  # the affected workers of each step whose replay is pending
         self.counts = Counter[int]()  # the replays from each saved step
-        self.expected: dict[int, float] = {}
         log.listeners.append(self.on_event)
 
     def begin_attempt(self, prepared: Prepared, is_restart: bool) -> None:
@@ -61,15 +60,16 @@ class Replays:
         if event.kind == "bad_step":
             self.bad_step = event.values["step"]
             self.workers = " or ".join(map(self._name, event.values["ranks"]))
+        logged = self.log.totals.logged
         for step, loss in losses_of(event):
-            self.log.totals.logged[step] = loss
-            self.log.totals.logged.pop(step - KEPT_LOSSES, None)
-            logged = self.expected.pop(step, loss)
-            if abs(loss - logged) > self.tolerance * max(1, abs(logged)):
+            logged[step] = loss
+            logged.pop(step - KEPT_LOSSES, None)
+            before = self.expected.pop(step, loss)
+            if abs(loss - before) > self.tolerance * max(1, abs(before)):
                 self.expected.clear()
                 self.log.emit(
                     "warning",
-                    text=f"Step {step} was repeated with a loss of {loss:.10g} instead of {logged:.10g}, so the result "
+                    text=f"Step {step} was repeated with a loss of {loss:.10g} instead of {before:.10g}, so the result "
                     "may differ from an undisturbed run. Likely causes are state that no checkpoint holds (in a "
                     "Dataset, an iterator or a global variable), changed code or data, or faulty hardware.",
                 )

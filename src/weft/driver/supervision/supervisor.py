@@ -36,8 +36,8 @@ def supervise(
     session: Session,
     observer: Observer,
     interrupts: Interrupts,
-    found: NewestCheckpoint | None = None,
-    previous: Config | None = None,
+    found: NewestCheckpoint | None,
+    previous: Config,
 ) -> RunResult:
     """Start the processes, supervise them to the end, and return the result.
 
@@ -65,7 +65,7 @@ def supervise(
                 interrupts=interrupts,
                 log=log,
                 limit=limit,
-                replays=Replays(log, session, previous or config),
+                replays=Replays(log, session, previous),
                 join_server=join_server,
                 saver=saver,
                 resizer=resizer,
