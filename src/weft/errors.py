@@ -203,7 +203,7 @@ def cause_of(error: WeftError) -> str:
 
 def normalize_cause(cause: str) -> str:
     """Replace each number in ``cause`` with "N", so that the same failure matches across workers and steps."""
-    return re.sub(r"\d+", "N", cause.strip())
+    return re.sub(r"\d+", "N", cause.split("\nRank ")[0].strip())  # without the lists of examples
 
 
 def remedy_for(error: OSError) -> str:

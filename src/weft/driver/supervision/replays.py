@@ -81,9 +81,8 @@ class Replays:
         """Return why the run restarts from ``saved_step`` after a bad step, or "" to leave it to the failure policy."""
         step = self.bad_step
         config = self.config
-        if config.restarts is None:
-            may_restart = limit.recovers or config.skip_bad_steps > 0
-        else:
+        may_restart = limit.recovers or config.skip_bad_steps
+        if config.restarts is not None:
             may_restart = limit.restarted < config.restarts
         if not (step and may_restart) or self.counts[saved_step] >= MAX_REPLAYS:
             return ""

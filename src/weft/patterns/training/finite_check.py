@@ -39,7 +39,7 @@ class FiniteCheck:
         self.replica = replica
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         self.findings: list[tuple[int, int, str, str]] = []  # step, phase, value, examples
-        self.total = torch.zeros(())  # of the latest gradients
+        self.total: torch.Tensor | float = 0.0  # the largest of the latest gradients on a GPU
 
     def observe(self, update: Update) -> None:
         """Check the local loss and gradients. A finding makes the loss NaN, which the exchange shows to all ranks."""
