@@ -281,6 +281,7 @@ class Session(ABC):
     hosts: tuple[tuple[int, ...], ...] = ()  # the workers grouped by host, after ``place``
     gpus: tuple[int, ...] = ()  # the GPU of each worker in a run on GPUs, after ``place``
     setup_s: float = 0.0  # the longest time that a preflight has taken
+    host_names: Sequence[str] = ()  # by process; empty if all run here
     change: str = ""  # what has happened to the hosts since ``place`` was last called, if anything has
     is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task

@@ -60,7 +60,7 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "threads": RunSetting("Compute threads per worker."),
     "deadline_s": RunSetting(
-        "Timeout in seconds for a worker waiting on another. The run fails when it expires. At least 0.01.",
+        "Seconds without progress after which the run restarts. At least 0.01.",
         flags=("--deadline",),
     ),
     "save_every": RunSetting(
@@ -86,8 +86,9 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "restarts": RunSetting(
         "Maximum number of restarts after any failure, including an exception in the task.",
-        unset="restart when a process is killed or frozen",
+        unset="restart after infrastructure faults",
     ),
+    "skip_bad_steps": RunSetting("Skip up to this many steps whose loss or gradient is non-finite in a replay too."),
     "hosts": RunSetting(
         "Train on these machines through ssh, as in a,b:4 for one worker on a and four on b. @FILE reads them from a "
         "file. A host with :0 runs only parameter servers.",

@@ -168,7 +168,9 @@ class Hang:
         if snapshot is not None and snapshot.call is not None:
             lines.append(f"  last call: {_call(snapshot)}{_since(snapshot)}")
         frames = self._frames(member)
-        if failure is not None and failure.blames:  # the process was only waiting, so hide the link's internals
+        if (
+            failure.blames if failure else member != self.missing.member
+        ):  # the process was only waiting, so hide the link's internals
             frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
         if users := _users(frames):
             lines.append("  task frames, innermost first:")
