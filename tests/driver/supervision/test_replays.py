@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.reference import Regression, max_abs_difference, seed
+from tests.support.reference import Regression, distance, max_abs_difference, seed, train_reference
 from tests.support.tasks import Stack
 from tests.support.training import EQUAL, table_row
 
