@@ -26,6 +26,7 @@ from weft.cli.console import PipedConsole
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.data import Shards
 from weft.errors import CheckpointError, ConfigError, DataError, RunFolderError, WeftError
+from weft.machine.child_processes import STOP_SIGNALS
 from weft.report.redaction import Redaction
 from weft.report.terminal import output_line
 from weft.resilience import checkpoint
@@ -63,7 +64,7 @@ LIMIT = 128
 
 @pytest.fixture(scope="module", autouse=True)
 def restore_signal_handlers() -> Iterator[None]:
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, *STOP_SIGNALS)}
     yield
     for number, handler in handlers.items():
         signal.signal(number, handler)

@@ -1,4 +1,4 @@
-# A run on two pods with two workers each. See docs/cluster.md.
+# A run on two pods with two GPUs each. It has not been run on real GPUs. See docs/cluster.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,6 +35,7 @@ spec:
     spec:
       subdomain: weft
       restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 300 # the time to save a checkpoint after SIGTERM
       containers:
         - name: weft
           image: IMAGE
@@ -44,7 +45,8 @@ spec:
             - |
               timeout 300 sh -c 'until getent hosts $MASTER_ADDR; do sleep 1; done'
               export RANK=$JOB_COMPLETION_INDEX
-              exec weft run digits --workers 4 --key /etc/weft/key --run-dir /runs/$WEFT_JOB_ID
+              # NCCL needs --insecure, because it does not encrypt its traffic.
+              exec weft run digits --workers 4 --device cuda --insecure --key /etc/weft/key --run-dir /runs/$WEFT_JOB_ID
           env:
             - { name: WORLD_SIZE, value: "2" } # the same as completions
             - { name: MASTER_ADDR, value: train-0.weft }
@@ -53,11 +55,15 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
           resources:
-            requests: { cpu: "2", memory: 2Gi }
+            requests: { cpu: "8", memory: 32Gi }
+            limits: { nvidia.com/gpu: 2 } # one per worker
           volumeMounts:
             - { name: key, mountPath: /etc/weft, readOnly: true }
             - { name: runs, mountPath: /runs }
+            - { name: shm, mountPath: /dev/shm }
       volumes:
+        - name: shm # the default of 64 MB is too small for NCCL and DataLoader
+          emptyDir: { medium: Memory, sizeLimit: 8Gi }
         - name: key
           secret: { secretName: weft-key, defaultMode: 256 } # 0400
         - name: runs

@@ -27,6 +27,7 @@ from tests.support.tiers import rest_full
 from weft import Local, cli, run
 from weft.errors import MemberFailed
 from weft.events import Event, EventLog, read_events
+from weft.machine.child_processes import STOP_SIGNALS
 from weft.patterns.registry import PATTERNS
 from weft.tasks import TASKS
 
@@ -38,7 +39,7 @@ def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
     """``weft("run digits")`` -> exit status, stdout, stderr; in an empty folder."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, *STOP_SIGNALS)}
 
     def call(line: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["weft", *shlex.split(line)])

@@ -17,6 +17,7 @@ from tests.support.reference import Regression, distance, max_abs_difference, tr
 
 import weft
 from weft.finished_run.difference import final_parameters
+from weft.machine.child_processes import STOP_SIGNALS
 from weft.testing import raise_error
 
 pytestmark = pytest.mark.smoke
@@ -45,7 +46,7 @@ def json_of(*arguments: object) -> Any:
 @pytest.fixture(scope="module", autouse=True)
 def restore_signal_handlers() -> Iterator[None]:
     """Training commands leave their handlers installed, because their process is about to exit."""
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, *STOP_SIGNALS)}
     yield
     for number, handler in handlers.items():
         signal.signal(number, handler)

@@ -3,14 +3,15 @@
 import shutil
 import signal
 import sys
+import time
 
 import msgspec
+import psutil
 import pytest
 from tests.support.ssh_runs import TASK, Run, assert_clean, assert_equals_one_host, output_of
 
 from weft.clusters.agents.kept_copy import KeptCopy
-from weft.clusters.agents.session import AgentSession
-from weft.clusters.agents.versions import imported_files
+from weft.clusters.pinned_sources import read_sources
 from weft.config import Config, TaskRef
 from weft.job import validation
 from weft.storage.run_folder import ORIGIN, RunFolder
@@ -41,18 +42,8 @@ def test_imported_files_are_found_without_importing_them(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     wanted = {str(tmp_path / name) for name in files.keys() - {"unused.py"}}
-    assert imported_files("task", tmp_path).keys() == wanted
-    assert imported_files(str(tmp_path / "task.py"), tmp_path).keys() == wanted - {str(tmp_path / "task.py")}
-
-
-def test_agents_get_the_task_file_that_local_workers_would_read(tmp_path):
-    path = tmp_path / "task.py"
-    with AgentSession(()) as session:
-        for text in (b"first", b"edited"):
-            path.write_bytes(text)
-            assert session.source_of(f"{path}:Task") == text
-        path.unlink()
-        assert session.source_of(f"{path}:Task") == b"edited"
+    for place in ("task", tmp_path / "task.py"):
+        assert read_sources(TaskRef("t", f"{place}:T"), str(tmp_path)).keys() == wanted
 
 
 def test_a_duplicate_of_the_run_folder_does_not_count_as_shared(tmp_path, monkeypatch):
@@ -75,12 +66,20 @@ def test_the_settings_of_a_copy_are_valid_on_one_host(tmp_path):
 
 @pytest.mark.multiprocess
 @pytest.mark.hosts
-def test_a_host_with_another_version_of_an_imported_module_is_rejected(hosts):
-    for host, scale in zip(hosts, (1, 1, 2)):
-        host.path("helper.py").write_text(f"SCALE = {scale}")
-    hosts[0].path("task.py").write_text(f"{TASK.read_text()}\nimport helper")
-    output = " ".join(Run(hosts[0], "--hosts b,c").finish(status=2).split())
-    assert f"1 of 2 hosts: c: It has another version of {hosts[2].disk / 'helper.py'}" in output
+def test_hosts_get_the_code_and_variables_of_the_launcher_and_wait_while_it_is_suspended(hosts):
+    a, b, _ = hosts
+    a.path("helper.py").write_text("import os\nassert os.environ['TOKEN'] == os.environ['PYTORCH_X'] == 'sec' + 'ret'")
+    b.path("helper.py").write_text("raise ValueError('stale')")  # and c has none
+    a.path("task.py").write_text(f"{TASK.read_text()}\nimport helper")
+    run = Run(a, "--hosts b,c --env TOKEN --steps 200", brake=True, env={"TOKEN": "secret", "PYTORCH_X": "secret"})
+    run.train(2)
+    assert not any("secret" in str(each.cmdline()) for each in psutil.Process(run.process.pid).children())
+    run.process.send_signal(signal.SIGSTOP)
+    time.sleep(7)
+    run.process.send_signal(signal.SIGCONT)
+    run.finish()
+    assert not run.events("failed")
+    assert not any("secret" in path.read_text() for path in run.folder.glob("*.json*"))
     assert_clean(*hosts)
 
 

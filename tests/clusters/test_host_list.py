@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weft.clusters.host_list import MAX_FILE_BYTES, format_hosts, parse_hosts
-from weft.errors import ConfigError
+from weft.clusters.host_list import MAX_FILE_BYTES, format_hosts, parse_env, parse_hosts
+from weft.errors import ConfigError, WeftError
 
 
 @pytest.mark.parametrize(
@@ -60,3 +60,12 @@ def test_any_text_is_rejected_or_gives_safe_names_that_round_trip(text, workers)
     assert all(name[0] != "-" and set(name) <= set("ab1-_.@") for name in hosts)
     assert workers in (None, sum(hosts.values()))
     assert parse_hosts(format_hosts(hosts), workers) == hosts
+
+
+@pytest.mark.parametrize(
+    ("env", "hosts", "message"),
+    [("PATH", "", "Add --hosts"), (["PATH", "NOT_SET"], "a", "forward NOT_SET,"), ("PATH=value", "a", "forward PATH,")],
+)
+def test_invalid_variables_are_rejected(env, hosts, message):
+    with pytest.raises(WeftError, match=message):
+        parse_env(env, hosts)

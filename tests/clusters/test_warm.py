@@ -156,12 +156,9 @@ def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tm
 
 
 @pytest.mark.multiprocess
-def test_what_members_leave_running_ends_with_their_run() -> None:
+def test_what_members_leave_running_ends_with_them() -> None:
     with Local().open([]) as session:
-        sleeper, pid = told(session, "leave_a_sleeper")["sleeper"], session.pid
-        assert psutil.pid_exists(sleeper)
-    assert is_gone(sleeper)
-    assert is_gone(pid)
+        assert is_gone(told(session, "leave_a_sleeper")["sleeper"])
 
 
 @pytest.mark.multiprocess

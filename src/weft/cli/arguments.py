@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from weft.config import CHECKED_STEPS
+from weft.settings.run_settings import SETTINGS
 from weft.utils.debug_log import debug_log
 
 if TYPE_CHECKING:
@@ -75,6 +76,7 @@ Metrics = Annotated[
 ScriptArguments = Annotated[
     list[str] | None, typer.Argument(metavar="[-- ARGS...]", help="The arguments of a script.", show_default=False)
 ]
+Env = Annotated[list[str] | None, typer.Option(metavar="NAME", help=SETTINGS["env"].help)]
 RunDir = Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")]
 Cluster = Annotated[
     str,

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from weft.cli.arguments import Json, Verbose
+from weft.cli.arguments import Env, Json, Verbose
 from weft.cli.console import PipedConsole, print_json
 
 
@@ -15,6 +15,7 @@ def doctor(
         str,
         typer.Option(metavar="NAMES", help="Check these machines through ssh, as in a,b:4, instead of this one."),
     ] = "",
+    env: Env = None,
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Also check NCCL between the hosts. Its traffic is not encrypted.")
     ] = False,
@@ -35,7 +36,7 @@ def doctor(
     progress = PipedConsole(stderr=True)
     with progress.status("Starting") as status:
         show = status.update if progress.is_terminal else progress.print
-        findings = diagnose(hosts, insecure, timeout, lambda name: show(f"Checking {name}"))
+        findings = diagnose(hosts, insecure, timeout, lambda name: show(f"Checking {name}"), env)
     console = PipedConsole(stderr=json_)
     console.width = console.width if console.is_terminal else 120
     console.print(render(findings))

@@ -26,7 +26,7 @@ from weft.config import CHAOS_SETTINGS, COMPARISON_SETTINGS
 from weft.settings.run_settings import takes_settings
 
 
-@takes_settings((*COMPARISON_SETTINGS, "hosts", "insecure"), unset={"workers": "2"})
+@takes_settings((*COMPARISON_SETTINGS, "hosts", "env", "insecure"), unset={"workers": "2"})
 def compare(
     task: Annotated[str, typer.Argument(help="A task, as for `weft run`, or a script, as for `weft launch`.")],
     t: TaskSettings,

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from weft.cli.arguments import Metrics, PatternSettings, UsageError, Verbose, with_default_steps
+from weft.cli.arguments import Env, Metrics, PatternSettings, UsageError, Verbose, with_default_steps
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
@@ -61,6 +61,7 @@ def launch(
         typer.Option("--workers", "-w", "--nproc-per-node", "--nproc_per_node", help="Number of workers. [default: 1]"),
     ] = None,
     hosts: Annotated[str, typer.Option(metavar="HOSTS", help=SETTINGS["hosts"].help, show_default=False)] = "",
+    env: Env = None,
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow the unencrypted traffic of Gloo and NCCL between hosts.")
     ] = False,
@@ -118,7 +119,7 @@ def launch(
     The script uses DistributedDataParallel, directly or through a framework, or calls weft.attach(). See
     docs/scripts.md.
     """
-    from weft.clusters.host_list import format_hosts, parse_hosts
+    from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
     from weft.scripts.launch import launcher
     from weft.scripts.spec import ScriptRequest, ScriptSpec
     from weft.settings.options import parse_assignments
@@ -138,6 +139,7 @@ def launch(
         workers=sum(slots.values()) or (1 if workers is None else workers),
         threads=threads,
         insecure=insecure,
+        env=parse_env(env, hosts),
         restarts=restarts,
         metrics=metric,
     )

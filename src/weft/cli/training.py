@@ -206,7 +206,7 @@ def key(
     PipedConsole(stderr=True).print(text, markup=False, soft_wrap=True)
 
 
-@takes_settings(("hosts", "link", "device", "threads", "deadline_s", "key", "insecure"))
+@takes_settings(("hosts", "env", "link", "device", "threads", "deadline_s", "key", "insecure"))
 def probe(
     t: TaskSettings,
     task: Annotated[

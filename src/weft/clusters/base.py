@@ -102,7 +102,7 @@ class Streams:
 class MemberSpec:
     """The description of one process to start.
 
-    With ``streams``, the process behaves like a program of its own. It has a process group and default signal handlers,
+    With ``streams``, the process behaves like a program of its own. It has default signal handlers,
     its output arrives unchanged as ``Printed`` events, and it ends with Python's normal shutdown.
     """
 
@@ -276,6 +276,7 @@ class Session(ABC):
     is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     runs_trials: bool = False  # its runs are unattended, so a frozen worker is killed even without restarts
+    sources: Mapping[str, bytes] = {}  # the files that new processes import from memory (see pinned_sources.py)
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:

@@ -2,7 +2,7 @@
 
 The fork server never runs tensor operations, because forked children hang if their parent has used torch's thread
 pools. It forks from its main thread, because the parent-death signal fires when the forking *thread* exits. To avoid
-orphan processes, the fork server exits when the launcher does, and the workers exit when the fork server does.
+orphan processes, it kills all its descendants when the launcher exits, and the workers exit when it does.
 
 Run it as ``python -m weft.clusters.fork_server FD PARENT_PID [bare]``, where FD is a socket connected to the launcher.
 A bare server imports neither torch nor NumPy, so that a user's script can configure them as in a new interpreter.
@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+import psutil
 
 from weft.clusters.base import (
     Exited,
@@ -41,13 +42,14 @@ from weft.clusters.forked_process import DUMP_STACK, STOP, ForkedProcessHandle, 
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
+from weft.clusters.pinned_sources import pin
 from weft.clusters.respawn_state import RespawnState
 from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
 from weft.errors import WeftError, to_wire
-from weft.machine.child_processes import survive_sigterm
+from weft.machine.child_processes import handle_stop_signals, kill_trees, survive_sigterm
 from weft.machine.descriptors import nonblocking_pipe, wait_ready
-from weft.machine.linux import die_with_parent, process_state
+from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
 from weft.utils.python_versions import default_to_fork
 
@@ -55,6 +57,7 @@ DUMP_S = 0.5  # timeout for stack dumps
 QUIET_S = 0.05  # a stack dump counts as complete after this long without new output
 FROZEN_S, FROZEN_POLL_S = 1.5, 0.1  # how long a child may be suspended, and how often that is checked
 BARE = "bare"
+PARENT_DIED = signal.SIGPWR  # unlike SIGKILL, it leaves time to kill the processes that a task has started
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
@@ -65,18 +68,12 @@ class Child:
     pipe: Pipe
     captures: list[Capture]  # of its stdout and stderr
     stack_fd: int  # read end of the pipe for stack dumps
-    has_group: bool  # whether it leads a process group
     error: dict[str, Any] | None = None
 
     def close(self) -> None:
         self.pipe.close()
         for fd in (self.stack_fd, *(capture.fd for capture in self.captures)):
             os.close(fd)
-
-    def kill_group(self) -> None:
-        if self.has_group:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)
 
 
 class ForkServer:
@@ -140,6 +137,8 @@ class ForkServer:
 
     def _on_launcher(self) -> None:
         for command in self.launcher.read():
+            if "sources" in command:
+                pin(command["sources"])
             match command:
                 case {"do": "start", "members": members, "links": links}:
                     self._start(msgspec.convert(members, list[MemberSpec]), msgspec.convert(links, list[LinkSpec]))
@@ -218,7 +217,9 @@ class ForkServer:
                 os.close(fd)
             raise WeftError(f"Cannot start process {spec.member}: {error.strerror}.") from error
         if pid == 0:
+            os.setpgid(0, 0)
             die_with_parent(parent)
+            signal.signal(PARENT_DIED, signal.SIG_DFL)
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
@@ -246,7 +247,7 @@ class ForkServer:
         # The parent watches the child's messages and output.
         theirs.close()
         os.close(stack_write)
-        child = Child(spec.member, pid, Pipe(ours), captures, stack_read, has_group=spec.streams is not None)
+        child = Child(spec.member, pid, Pipe(ours), captures, stack_read)
         self.children[pid] = child
         self.pids[spec.member] = pid
         self.selector.register(child.pipe, selectors.EVENT_READ, lambda: self._on_message(child))
@@ -287,6 +288,13 @@ class ForkServer:
                 call=self.board.read(member),
             )
             self.launcher.send(snapshot)
+
+    def exit(self, *_: object) -> None:
+        try:
+            kill_descendants()
+            self.close_transports()
+        finally:
+            os._exit(0)  # the launcher may be waiting, and interpreter shutdown is slow with torch loaded
 
     def close_transports(self) -> None:
         for transport in self.transports:
@@ -338,7 +346,12 @@ class ForkServer:
         for transport in self.transports:
             transport.mark_dead(child.member)
         self._forward(child, child.pipe.drain())
-        child.kill_group()
+
+        # Kill what the child has started. A process that has left its group may be any child's, so it goes last.
+        with contextlib.suppress(OSError):
+            os.killpg(child.pid, signal.SIGKILL)
+        if not self.children:
+            kill_descendants()
         for capture in child.captures:
             while not capture.ended and self._on_output(child, capture):
                 pass
@@ -350,6 +363,11 @@ class ForkServer:
         number = os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0
         code = os.WEXITSTATUS(status) if os.WIFEXITED(status) else 1
         self.launcher.send(Exited(child.member, code=code, signal=number, error=child.error))
+
+
+def kill_descendants() -> None:
+    """Kill the workers and what they have started. The fork server's own helpers are in its group, and stay."""
+    kill_trees(child.pid for child in psutil.Process().children() if os.getpgid(child.pid) != os.getpid())
 
 
 @contextlib.contextmanager
@@ -378,13 +396,14 @@ def main() -> None:
     fd = int(sys.argv[1])
     parent = int(sys.argv[2])
     is_bare = BARE in sys.argv[3:]
-    die_with_parent(parent)
+    die_with_parent(parent, by=PARENT_DIED)
+    adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
     launcher = Pipe(socket.socket(fileno=fd))
     pid = os.getpid()
     os.set_inheritable(fd, False)
     if is_bare:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        handle_stop_signals(lambda *_: None)
     else:
         survive_sigterm()
         default_to_fork()
@@ -392,6 +411,7 @@ def main() -> None:
             import torch
         torch.set_num_threads(1)
     fork_server = ForkServer(launcher)
+    signal.signal(PARENT_DIED, fork_server.exit)
     try:
         if not is_bare:
             fork_server.warm_up()
@@ -399,11 +419,7 @@ def main() -> None:
     except Closed:
         if os.getpid() != pid:  # a child that has lost the fork server
             os._exit(1)
-        fork_server.signal(signal.SIGKILL)
-        for child in fork_server.children.values():
-            child.kill_group()
-        fork_server.close_transports()
-        os._exit(0)  # the launcher is waiting, and interpreter shutdown is slow with torch loaded
+        fork_server.exit()
 
 
 if __name__ == "__main__":

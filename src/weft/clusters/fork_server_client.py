@@ -19,6 +19,7 @@ import psutil
 from weft.clusters.fork_server import BARE
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.errors import MemberFailed
+from weft.machine.child_processes import kill_trees
 from weft.utils.run_origin import HASH_SEED, ProcessEnvironment, hash_seed_for
 
 CLOSE_S = 1.0
@@ -97,7 +98,7 @@ class ForkServerClient:
             raise self._gone() from None
 
     def close(self) -> None:
-        """Kill the fork server's process group, including any processes that workers started."""
+        """Kill the fork server, its workers and any processes that they started."""
         if self.fileno() < 0:
             return
         self._pipe.close()  # makes the fork server kill its children, clean up and exit
@@ -107,8 +108,8 @@ class ForkServerClient:
 
     def abort(self) -> None:
         """Kill the fork server and its workers. This is safe to call from any thread, and makes ``poll`` raise."""
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        # The fork server goes first, so that it does not report the workers' deaths.
+        kill_trees(pid for pid in (self.pid, *psutil.pids()) if session_of(pid) == self.pid)
 
     def _kill(self) -> None:
         self.abort()
@@ -122,7 +123,7 @@ class ForkServerClient:
             while (left := until - time.monotonic()) > 0 and self._pipe.ready(left):
                 for message in self._pipe.read():  # other events belong to the previous run
                     if message["event"] == "reset":
-                        return not message["members"] and not self._started_by_members()
+                        return not message["members"]
         except (Closed, MemberFailed):
             pass
         return False
@@ -140,10 +141,6 @@ class ForkServerClient:
             return False
         return self._process.poll() is None
 
-    def _started_by_members(self) -> list[int]:
-        """Return the PIDs of any processes that the workers started and left running."""
-        return [pid for pid in psutil.pids() if pid != self.pid and session_of(pid) == self.pid]
-
     def send(self, command: dict[str, Any]) -> None:
         try:
             self._pipe.send(command)
@@ -151,9 +148,8 @@ class ForkServerClient:
             raise self._gone() from None
 
     def _gone(self) -> MemberFailed:
-        deadline = time.monotonic() + 2
-        while self._process.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.01)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(2)
         code = self._process.returncode
         number = max(0, -(code or 0))
         cause = f"killed by {signal.Signals(number).name}" if number else f"exit status {code}"

@@ -26,13 +26,15 @@ from weft.clusters.respawn_state import RespawnState
 from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.link import WORLD
 from weft.errors import to_wire
+from weft.machine.child_processes import handle_stop_signals
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
 
-STOP = signal.SIGUSR1
-DUMP_STACK = signal.SIGUSR2  # makes a process dump its stack, even inside a call that never returns
+# Schedulers and users' scripts use SIGUSR1 and SIGUSR2, so these are real-time signals.
+STOP = signal.SIGRTMIN
+DUMP_STACK = signal.SIGRTMAX  # makes a process dump its stack, even inside a call that never returns
 
 
 class ForkedProcessHandle(ProcessHandle):
@@ -128,9 +130,8 @@ def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -
 
 def run_program(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:
     """Run the entry point of a child with ``Streams``. The child leaves through Python's normal shutdown."""
-    os.setpgid(0, 0)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    handle_stop_signals(signal.SIG_DFL)
     if namespace is not None:
         store, _ = handle.rendezvous()
         store.keep_open()  # the gateway cannot be reached from another namespace

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from weft.errors import ConfigError
+from weft.errors import ConfigError, Incompatible
 
 ENTRY = re.compile(r"(?P<name>\w[\w.@-]{0,252})(?:(?::|\s+slots=)(?P<slots>\d{1,4}))?", re.ASCII)
 MAX_FILE_BYTES = 1 << 20
@@ -61,3 +62,18 @@ def _share(given: Mapping[str, int | None], workers: int | None) -> dict[str, in
         )
     shares = {name: (left + len(rest) - 1 - k) // len(rest) for k, name in enumerate(rest)}
     return {name: shares.get(name, slots or 0) for name, slots in given.items()}
+
+
+def parse_env(env: str | Sequence[str] | None, hosts: object) -> list[str] | None:
+    """Validate the values of ``--env``, and return the names of the variables."""
+    text = env if isinstance(env, str) else ",".join(env or ())
+    names = text.replace(",", " ").split()
+    if names and not hosts:
+        raise Incompatible("--env forwards variables through ssh. Add --hosts, or remove the option.")
+    for name in names:
+        if name not in os.environ:
+            raise ConfigError(
+                f"Cannot forward {name.partition('=')[0]}, because --env takes only the name of a variable that is "
+                "set here. Export the variable and pass its name, or pass --env '' to forward none."
+            )
+    return names or None

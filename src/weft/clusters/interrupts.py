@@ -1,20 +1,32 @@
-"""The launcher's handler of Ctrl-C and SIGTERM. ``ProcessMonitor`` passes the signals on to the processes."""
+"""The launcher's handler of Ctrl-C and the stop signals. ``ProcessMonitor`` passes them on to the processes."""
 
 from __future__ import annotations
 
 import signal
+import sys
 import threading
+from functools import partial
+from io import FileIO
 from types import FrameType
 from typing import Any
 
 from weft.errors import Interrupted
+from weft.machine.child_processes import handle_stop_signals
+
+
+def write_to_terminal(terminal: FileIO, data: bytes) -> int:
+    """Write ``data``, or discard it if the terminal has been closed."""
+    try:
+        return FileIO.write(terminal, data)
+    except OSError:
+        return len(data)
 
 
 class Interrupts:
-    """A context manager that catches Ctrl-C and SIGTERM, so that a run can save a checkpoint before it stops.
+    """A context manager that catches Ctrl-C and ``STOP_SIGNALS``, so that a run can save a checkpoint before it stops.
 
-    It has no effect outside the main thread. SIGTERM is ignored after an earlier signal, because schedulers and wrapper
-    scripts often send it more than once.
+    It has no effect outside the main thread. Only Ctrl-C counts after an earlier signal, because schedulers and wrapper
+    scripts often send theirs more than once.
 
     Attributes:
         lasting: Whether to keep the signal handlers installed after the ``with`` block.
@@ -36,8 +48,13 @@ class Interrupts:
 
     def __enter__(self) -> Interrupts:
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM):
-                self._before[number] = signal.signal(number, self._on_signal)
+            self._before = handle_stop_signals(self._on_signal)
+            self._before[signal.SIGINT] = signal.signal(signal.SIGINT, self._on_signal)
+            # A terminal may be gone before its SIGHUP arrives. Replace the lowest layer, which all output passes.
+            for stream in (sys.__stdout__, sys.__stderr__):
+                if stream and not stream.closed and stream.isatty():
+                    raw: Any = getattr(stream.buffer, "raw", stream.buffer)
+                    raw.write = partial(write_to_terminal, raw)
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -46,7 +63,7 @@ class Interrupts:
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGTERM and self.signal:
+        if number != signal.SIGINT and self.signal:
             return
         self.signal = self.signal or number
         self.count = 1 if self.once else self.count + 1

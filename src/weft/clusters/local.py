@@ -70,8 +70,7 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
 
     Starting Python and importing torch takes most of a short run's time. Inside this block, it happens only once. Each
     run still gets new worker processes, and concurrent runs (threads or tuning trials) each get their own fork server.
-    A fork server is discarded when the environment changes, when a run leaves a process behind, and when the block
-    ends.
+    A fork server is discarded when the environment changes, and when the block ends.
 
     Args:
         preload: Slow modules that your tasks import, such as ``["transformers"]``, to import only once as well. Do not

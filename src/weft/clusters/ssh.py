@@ -6,7 +6,9 @@ import contextlib
 import getpass
 import json
 import os
+import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
@@ -17,18 +19,21 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from weft.clusters import network_interfaces
+from weft.clusters import heartbeat_relay, network_interfaces
 from weft.clusters.agents.session import AgentSession, Node
-from weft.clusters.agents.versions import GREETING, imported_files, versions
+from weft.clusters.agents.versions import GREETING, versions
 from weft.clusters.base import Cluster
 from weft.clusters.channel import Channel, silence_for
 from weft.clusters.fork_server_client import here, spawner_thread
 from weft.clusters.host_list import parse_hosts
 from weft.clusters.message_pipe import Pipe
+from weft.clusters.pinned_sources import read_sources
 from weft.comm.tls import key_in_memory, new_key
 from weft.config import Config
 from weft.errors import ConfigError, WeftError
+from weft.machine.child_processes import handle_stop_signals
 from weft.machine.linux import die_with_parent
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
@@ -36,7 +41,11 @@ from weft.utils.safe_text import escape_controls
 CONNECT_S, START_S, RETRY_S, CLOSE_S = 5, 30.0, 3.0, 5.0
 AT_ONCE = 8  # sshd starts to refuse at 10 unauthenticated connections, which may all pass through one jump host
 REMOTE_PYTHON = "WEFT_REMOTE_PYTHON"
-FORWARDED = ("PYTHONPATH", "PYTHONHASHSEED", "NCCL_", "GLOO_")
+#: The prefixes of the tuning variables that every host gets. Paths and devices differ by host, so they need --env.
+FORWARDED = re.compile(
+    "PYTHONHASHSEED|NCCL_|GLOO_|PYTORCH_|TORCH_(NCCL_|DISTRIBUTED_|CUDNN_|ALLOW_TF32|LOGS$|CPP_LOG|SHOW_CPP)|"
+    "CUDA_(LAUNCH_BLOCKING|DEVICE_MAX_CONNECTIONS|MODULE_LOADING)|CUBLAS_WORKSPACE_CONFIG|NVIDIA_TF32_OVERRIDE"
+)
 NOT_INSTALLED = "Weft is not installed"
 #: What to do, by a phrase of the error output.
 REMEDIES = {
@@ -56,7 +65,7 @@ def remote_command() -> str:
         'exec "$python" -P -m weft.clusters.agents; done; '
         f'echo "{NOT_INSTALLED} (tried: $*)" >&2'
     )
-    variables = [f"{name}={value}" for name, value in os.environ.items() if name.startswith(FORWARDED)]
+    variables = [f"{name}={value}" for name, value in os.environ.items() if name == "PYTHONPATH"]  # to find Weft
     return shlex.join(["env", *variables, "sh", "-c", script, "sh", *pythons])
 
 
@@ -79,6 +88,18 @@ def resolve(name: str) -> tuple[tuple[str, ...], bool]:
     return ("here",) if is_here else (host, port, proxy), is_here
 
 
+def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[bytes]:
+    """Start a program that dies with this process, but is neither suspended with it nor ended by a stop signal."""
+    parent = os.getpid()
+
+    def prepare() -> None:
+        die_with_parent(parent)
+        handle_stop_signals(signal.SIG_IGN)
+
+    start = partial(subprocess.Popen, command, start_new_session=True, preexec_fn=prepare, **streams)
+    return spawner_thread(parent).submit(start).result()
+
+
 class SshProcess:
     """One ssh client, which runs an agent on the host ``name`` and dies with this process."""
 
@@ -87,14 +108,13 @@ class SshProcess:
         self.sock, theirs = socket.socketpair()
         options = ("BatchMode=yes", f"ConnectTimeout={CONNECT_S}", "RemoteCommand=none", "ClearAllForwardings=yes")
         command = ["ssh", "-T", *(f"-o{option}" for option in options), "--", name, remote_command()]
-        start = partial(subprocess.Popen, command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=self._errors)
+        relay = [sys.executable, "-I", "-S", heartbeat_relay.__file__]
         with theirs:
             try:
-                self._process = (
-                    spawner_thread(os.getpid())
-                    .submit(start, start_new_session=True, preexec_fn=partial(die_with_parent, os.getpid()))
-                    .result()
-                )
+                self._process = start_helper(command, stdin=subprocess.PIPE, stdout=theirs, stderr=self._errors)
+                assert self._process.stdin is not None
+                with self._process.stdin as pipe:
+                    self._relay = start_helper(relay, stdin=theirs, stdout=pipe, stderr=subprocess.DEVNULL)
             except OSError as error:
                 self.sock.close()
                 self._errors.close()
@@ -121,8 +141,9 @@ class SshProcess:
         """Wait for ssh to exit, which it does after the agent, and kill it after ``wait_s``."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(max(0.0, wait_s))
-        self._process.kill()
-        self._process.wait()
+        for process in (self._process, self._relay):
+            process.kill()
+            process.wait()
         self._errors.close()
 
 
@@ -139,12 +160,17 @@ class SshSession(AgentSession):
         if self._setup:  # a comparison uses one session for many runs
             return True
         hosts, key = parse_hosts(config.hosts), Path(config.key).read_bytes() if config.key else new_key()
-        place = config.task.target.rpartition(":")[0]
         self._versions, self._silence_s = versions(), silence_for(config.deadline_s)
-        self._setup = {"key": key, "silence_s": self._silence_s, "is_alone": len(hosts) == 1, "folder": here()}
-        self._setup["preload"] = self._preload
-        folder = Path(place).parent if place.endswith(".py") else Path(here())  # of the task's own modules
-        self._setup["path"], self._modules = [str(folder)], partial(imported_files, place, folder)
+        names = [*filter(FORWARDED.match, os.environ), *(config.env or ())]
+        self._setup = {
+            "key": key,
+            "silence_s": self._silence_s,
+            "is_alone": len(hosts) == 1,
+            "folder": here(),
+            "preload": self._preload,
+            "variables": {name: os.environ[name] for name in names},
+        }
+        self.sources = read_sources(config.task)
         nodes = [Node(rank, rank, name, slots) for rank, (name, slots) in enumerate(hosts.items())]
         pool = ThreadPoolExecutor(AT_ONCE, "ssh")
         self.cleanup.callback(pool.shutdown, cancel_futures=True)
@@ -185,7 +211,7 @@ class SshSession(AgentSession):
             client.end(0 if self._closing.is_set() else 1)
             raise
         node.channel = Channel(Pipe(client.sock), self.inbox, self.handle, self._silence_s)
-        return str(node.channel.call("set up", modules=self._modules(), **self._setup))
+        return str(node.channel.call("set up", **self._setup))
 
     def on_lost(self, node: Node) -> None:
         def reconnect() -> None:

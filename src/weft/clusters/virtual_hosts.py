@@ -231,7 +231,8 @@ def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Pop
     ``others`` are the processes from earlier calls. Without root, the new one joins their user namespace, so that the
     networks can be connected.
     """
-    idle = "trap '' TERM; echo; exec sleep infinity"  # after a SIGTERM to the whole job, saving needs the network
+    # After a stop signal to the whole job, saving needs the network.
+    idle = "trap '' TERM HUP USR1 USR2; echo; exec sleep infinity"
     command = [*_new_namespace(others[0].pid if others else None), "sh", "-c", idle]
     keeper = subprocess.Popen(
         command,

@@ -64,6 +64,7 @@ def run(
     stop_early: str = "",
     restarts: int | None = None,
     hosts: str | Sequence[str] = "",
+    env: str | Sequence[str] | None = None,
     min_workers: int = 1,
     max_workers: int = 0,
     join_at: str = "",
@@ -115,6 +116,7 @@ def run(
         restarts: The maximum number of restarts after any failure. None restarts only after a process was killed or
             frozen, for as long as the run makes progress. 0 disables all restarts, including those of servers.
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
+        env: The names of additional environment variables to forward to ``hosts``.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
         join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
@@ -177,6 +179,7 @@ def resume(
     cluster: str | None = None,
     workers: int | None = None,
     hosts: str | Sequence[str] | None = None,
+    env: str | Sequence[str] | None = None,
     device: str | None = None,
     balance: str | None = None,
     link: str | None = None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import hashlib
 import itertools
 import os
 import secrets
@@ -22,6 +23,7 @@ from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
+from weft.clusters.pinned_sources import read_sources
 from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.launch_consistency import fingerprint
@@ -210,6 +212,12 @@ def train(
 
     If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan.
     """
+    session.sources = read_sources(config.task, origin.surroundings.folder)
+    digests = {path: hashlib.sha256(source).hexdigest() for path, source in session.sources.items()}
+    changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
+    if changed:
+        notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
+    origin = msgspec.structs.replace(origin, sources=digests)
     with exported(config, folder, observer) as observers:
         if config.checkpoint_copy:
             check_copy(config, folder, resumes)

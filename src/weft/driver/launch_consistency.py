@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from importlib.machinery import PathFinder
 from pathlib import Path
 
 import msgspec
 
 from weft.clusters.agents.versions import digest_of, versions
 from weft.config import Config, TaskRef
+from weft.job.task_digest import file_of
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
@@ -36,20 +36,4 @@ def _source(task: TaskRef) -> Path | None:
     if not task.target:
         main = getattr(sys.modules["__main__"], "__file__", None)
         return Path(main) if main else None
-    place = task.target.rpartition(":")[0]
-    return Path(place) if place.endswith(".py") else _find(place)
-
-
-def _find(module: str) -> Path | None:
-    """Return the source file of the module with the dotted name ``module``, or None if it is not found.
-
-    Parent packages are not imported, because that might import torch or run the user's program.
-    """
-    path, spec = None, None
-    for part in module.split("."):
-        # looking up a namespace package by its full name would require importing its parent
-        spec = PathFinder.find_spec(part, path)
-        if spec is None:
-            return None
-        path = list(spec.submodule_search_locations or ())
-    return Path(spec.origin) if spec and spec.origin else None
+    return file_of(task.target)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +10,7 @@ import msgspec
 
 from weft.clusters import HOSTS, PRELOAD, WITH_AGENTS, pick_cluster
 from weft.clusters.base import Cluster, Session
-from weft.clusters.host_list import format_hosts, parse_hosts
+from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef
 from weft.data.partition import parse as parse_partitioner
@@ -55,7 +55,7 @@ def make_config(
     settings |= saving_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster, settings.get("hosts"))
-    settings |= layout(place, workers, settings.get("hosts"))
+    settings |= layout(place, workers, settings)
     config = Config(
         task=make_task_ref(task, task_options),
         batch=batch or 0,
@@ -74,12 +74,13 @@ def make_config(
     return config
 
 
-def layout(place: Cluster, workers: int | None, hosts: str | Sequence[str] | None) -> dict[str, Any]:
-    """Return the settings ``workers`` and ``hosts``, as ``Config`` stores them."""
+def layout(place: Cluster, workers: int | None, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings ``workers``, ``hosts`` and ``env``, as ``Config`` stores them."""
+    env = parse_env(settings.get("env"), place.name == HOSTS)
     if place.name != HOSTS:
-        return {"workers": place.world(workers), "hosts": ""}
-    slots = parse_hosts(hosts or "", workers)
-    return {"workers": sum(slots.values()), "hosts": format_hosts(slots)}
+        return {"workers": place.world(workers), "hosts": "", "env": env}
+    slots = parse_hosts(settings.get("hosts") or "", workers)
+    return {"workers": sum(slots.values()), "hosts": format_hosts(slots), "env": env}
 
 
 def with_server_hosts(config: Config) -> Config:
@@ -145,7 +146,7 @@ def make_probe_config(
         pattern="allreduce",
         pattern_options={"compress": AUTO},
         cluster=cluster.name,
-        **settings | layout(cluster, workers, settings.get("hosts")),
+        **settings | layout(cluster, workers, settings),
     )
     validation.check(config)
     return config

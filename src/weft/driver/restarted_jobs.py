@@ -13,7 +13,7 @@ from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
 #: Fingerprint entries that may change while a job waits in the queue.
-MAY_CHANGE = ("weft", "torch", "python", "task source")
+MAY_CHANGE = ("weft", "torch", "python", "task source", "env")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:

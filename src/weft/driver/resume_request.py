@@ -35,10 +35,12 @@ def cluster_to_resume_on(config: Config, cluster: str | None, hosts: object = No
 
 
 def resumed_layout(config: Config, place: Cluster, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings ``workers`` and ``hosts`` for resuming on ``place``. A run that has shrunk grows again."""
-    if place.name in WITH_AGENTS or "workers" in settings:
-        return layout(place, settings.get("workers"), settings.get("hosts", config.hosts))
-    return {"hosts": ""}
+    """Return the result of ``layout`` for resuming on ``place``. A run that has shrunk grows again."""
+    saved = {"hosts": config.hosts, "env": config.env} if place.name == HOSTS else {}
+    found = layout(place, settings.get("workers"), {**saved, **settings})
+    if place.name not in WITH_AGENTS and "workers" not in settings:
+        del found["workers"]
+    return found
 
 
 def resumed_config(

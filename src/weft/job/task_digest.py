@@ -27,7 +27,7 @@ def code_of(task: Task | str, is_script: bool = False) -> str:
             text = inspect.getsource(type(task))
         elif is_script:
             text = Path(task).read_text("latin-1")
-        elif task not in TASKS and (path := _file_of(task)):
+        elif task not in TASKS and (path := file_of(task)):
             text = MAIN.sub("", path.read_text())
         else:
             return ""
@@ -36,7 +36,7 @@ def code_of(task: Task | str, is_script: bool = False) -> str:
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def _file_of(task: str) -> Path | None:
+def file_of(task: str) -> Path | None:
     """Return the source file of a task given by name, without importing it.
 
     The name is a file path or a dotted module name, optionally followed by a colon and a class name.

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from weft.clusters.pinned_sources import PINNED, PinnedLoader
 from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName, WeftError
 from weft.job.task_source import REQUIRED, source_of, task_names
@@ -104,7 +105,7 @@ def find_class(task: str) -> str:
 
 def check_file(place: str) -> Path:
     path = Path(place)
-    if path.is_file():
+    if place in PINNED or path.is_file():
         return path
     what = f"{place!r} is a folder" if path.is_dir() else f"There is no file {place!r}"
     raise TaskError(f"{what}{_suggest_file(path)}. Pass the path of a Python file, as in tasks/mine.py:MyTask.")
@@ -167,7 +168,7 @@ def check_arguments(task: Task) -> None:
 def _load_file(path: Path) -> ModuleType:
     check_file(str(path))
     name = f"weft_task_{path.stem}"
-    spec = importlib.util.spec_from_file_location(name, path)
+    spec = importlib.util.spec_from_file_location(name, path, loader=PinnedLoader(name, str(path)))
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -199,7 +200,9 @@ def _load_module(name: str) -> ModuleType:
 
 def _import_failed(what: str, error: BaseException) -> WeftError:
     frames = traceback.extract_tb(error.__traceback__)
-    own = [f for f in frames if f.filename != __file__ and not f.filename.startswith("<frozen")]
+    own = [
+        f for f in frames if f.filename != __file__ and f.name != "get_code" and not f.filename.startswith("<frozen")
+    ]
     lines = traceback.format_list(own) + traceback.format_exception_only(error)
     return TaskError(f"{what} raised {type(error).__name__} on import:\n{for_user(''.join(lines))}".rstrip())
 

@@ -58,7 +58,7 @@ def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
         spec = PathFinder.find_spec(part, path)
         if spec is None:
             return None
-        path = spec.submodule_search_locations
+        path = list(spec.submodule_search_locations or ())
     origin = (spec and spec.origin) or ""
     return Path(origin) if origin.endswith(".py") else None
 

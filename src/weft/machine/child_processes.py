@@ -1,4 +1,4 @@
-"""Helpers for child processes: ignoring SIGTERM, and generating background CPU load."""
+"""Helpers for child processes: stop signals, killing, and generating background CPU load."""
 
 from __future__ import annotations
 
@@ -6,15 +6,38 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import psutil
 
 from weft.machine.linux import die_with_parent
 
 SETTLE_S = 0.1  # time for the background processes to start computing
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)  # each makes a run save and stop
+
+
+def handle_stop_signals(handler: Any) -> dict[int, Any]:
+    """Set the handler of the stop signals, and return the previous ones. Under nohup, SIGHUP stays ignored."""
+    return {
+        number: signal.signal(number, handler)
+        for number in STOP_SIGNALS
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
+    }
+
+
+def kill_trees(pids: Iterable[int]) -> None:
+    """Kill these processes and all their descendants."""
+    for pid in pids:
+        with contextlib.suppress(psutil.Error):
+            root = psutil.Process(pid)
+            for process in (root, *root.children(recursive=True)):
+                with contextlib.suppress(psutil.Error):
+                    process.kill()
 
 
 def survive_sigterm() -> None:
-    """Make this process, its forks and their ``multiprocessing`` children ignore SIGTERM.
+    """Make this process, its forks and their ``multiprocessing`` children ignore SIGTERM and the other stop signals.
 
     Slurm and systemd signal every process of a job, but the workers must stay alive long enough to save a checkpoint.
     Programs started through ``subprocess`` keep the default behavior, because exec resets signal handlers.
@@ -22,12 +45,12 @@ def survive_sigterm() -> None:
     from multiprocessing.popen_fork import Popen
     from multiprocessing.process import BaseProcess
 
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    handle_stop_signals(lambda *_: None)
     start = BaseProcess.start
 
     def start_with_sigterm_blocked(self: BaseProcess) -> None:
         # A DataLoader worker replaces our handler with a fatal one, but it keeps the inherited mask.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
             start(self)
         finally:

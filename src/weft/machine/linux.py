@@ -27,6 +27,7 @@ import psutil
 
 PROC = Path("/proc")
 MFD_CLOEXEC = 1
+PR_SET_CHILD_SUBREAPER = 36
 PR_SET_PDEATHSIG = 1
 AT_FDCWD = -100
 RENAME_EXCHANGE = 2
@@ -185,6 +186,12 @@ def start_time(pid: int) -> str:
     """Return a process's start time in clock ticks, or "" if unknown. With the PID, it identifies the process."""
     fields = _stat_fields(pid)
     return fields[19] if fields else ""
+
+
+def adopt_orphans() -> None:
+    """Become the parent of every descendant whose own parent exits, if the kernel allows it."""
+    with contextlib.suppress(OSError):
+        _call("prctl", PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:

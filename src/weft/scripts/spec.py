@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         threads: The compute threads of each worker, or None to divide the cores between a host's workers.
         metrics: The values of ``--metric``.
         environment: Extra environment variables.
+        env: The names of the variables that ``--env`` forwards to other hosts.
         budget: A limit on "seconds", "steps" or "examples", after which the launcher ends the script.
         outputs: A folder that receives the script's output files in place of the working directory.
         is_verified: Whether the script has passed the equivalence check.
@@ -82,6 +84,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     restarts: int = 0
     metrics: list[str] = []
     environment: dict[str, str] = {}
+    env: list[str] | None = None
     budget: dict[str, float] = {}
     outputs: str = ""
     trial: TrialSettings | None = None
@@ -103,6 +106,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """Return the `weft launch` command that runs the script with these settings."""
         request = self.request
         words = ["--hosts", hosts, *["--insecure"] * self.insecure] if hosts else ["--workers", str(self.workers)]
+        words += [f"--env={name}" for name in self.env or ()]
         words += ["--threads", str(self.threads)] * bool(self.threads)
         words += ["--pattern", str(request.pattern)] * (request.pattern not in (None, "allreduce"))
         words += [word for each in assignments(request.options) for word in ("-o", each)]
@@ -111,7 +115,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def target(self) -> str:
         """The script in the form of a task's target, which is how agents copy it to other hosts."""
-        return f"{self.command[0] if self.is_module else Path(self.command[0]).absolute()}:"
+        return f"{self.command[0] if self.is_module else os.path.abspath(self.command[0])}:"
 
 
 def say(text: str) -> None:

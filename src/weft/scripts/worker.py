@@ -7,13 +7,13 @@ import os
 import runpy
 import sys
 import types
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 import msgspec
 
 from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
+from weft.clusters.pinned_sources import PinnedLoader
 from weft.machine.resource_limits import usable_cores
 from weft.scripts.file_changes import watch_files
 from weft.scripts.file_guard import FileGuard
@@ -94,11 +94,14 @@ def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored
     sys.argv, sys.orig_argv = list(command), [sys.executable, "-u", *["-m"] * is_module, *command]
     locate = os.path.abspath if is_mirrored else os.path.realpath  # a mirror consists of links to the user's files
     sys.path[0] = os.getcwd() if is_module else os.path.dirname(locate(command[0]))
+    if copy:
+        sys.path.insert(0, os.path.dirname(copy))
     if is_module:
         runpy._run_module_as_main(command[0])  # type: ignore[attr-defined]
         return
     if is_mirrored and os.path.islink(command[0]) and os.path.realpath(sys.path[0]) == sys.path[0]:
         sys.path.insert(1, os.path.dirname(os.path.realpath(command[0])))
     file = copy or os.path.abspath(command[0])
-    vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
-    exec(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True), vars(main))
+    loader = PinnedLoader("__main__", file)
+    vars(main).update(__file__=file, __cached__=None, __loader__=loader)
+    exec(loader.get_code("__main__"), vars(main))

@@ -93,6 +93,7 @@ SETTINGS: dict[str, RunSetting] = {
         "file. A host with :0 runs only parameter servers.",
         metavar="NAMES",
     ),
+    "env": RunSetting("With --hosts, forward this environment variable. Can be repeated.", metavar="NAME"),
     "min_workers": RunSetting(
         "The fewest workers to continue with. With --max-workers, the run waits for others to join."
     ),

@@ -101,6 +101,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         surroundings: The working directory and hash seed of the run's processes.
         samples: Fingerprints of some training examples, for detecting changed data.
         id: A random identifier, which a copy of the run shares.
+        sources: The digests of the task's source files at the latest start or resume, by path.
     """
 
     begun_by: Launch | None = None
@@ -109,3 +110,4 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     surroundings: ProcessEnvironment = ProcessEnvironment()
     samples: list[Sample] = []
     id: str = ""
+    sources: dict[str, str] = {}

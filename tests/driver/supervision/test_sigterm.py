@@ -18,6 +18,7 @@ import psutil
 import pytest
 from tests.support.joining import events_of
 from tests.support.reference import Regression
+from tests.support.ssh_runs import wait_until
 from tests.support.torchrun import TORCHRUN
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -52,6 +53,13 @@ class WithPool(Regression):
         return super().data()
 
 
+class WithHelpers(Regression):
+    def data(self) -> Any:
+        self.pool = multiprocessing.Pool(1)
+        subprocess.run("setsid sleep 600 &", shell=True, check=True)
+        return super().data()
+
+
 @contextlib.contextmanager
 def job(run_dir: Path, *commands: list[str]) -> Iterator[list[psutil.Process]]:
     """Start the commands and wait until they train. Yield all their processes, parents first."""
@@ -77,12 +85,13 @@ def send(processes: list[psutil.Process], number: int) -> None:
             process.send_signal(number)
 
 
-def terminate_and_check(everyone: list[psutil.Process], run_dir: Path) -> None:
+def terminate_and_check(everyone: list[psutil.Process], run_dir: Path, numbers: tuple[int, ...] = (TERM,)) -> None:
     """Signal children before their parents, and again until all have exited."""
     until = time.monotonic() + WAIT_S
     while any(map(is_running, everyone)):
         assert time.monotonic() < until
-        send(everyone[::-1], TERM)
+        for number in numbers:
+            send(everyone[::-1], number)
         time.sleep(0.02)
     trained = max(event.values["last"] for event in events_of(run_dir, "ticks"))
     assert [event.step for event in events_of(run_dir, "saved")] == [trained]
@@ -110,7 +119,7 @@ def run(run_dir: Path, task: str = "digits-mlp") -> list[str]:
 )
 def test_every_pattern_saves(tmp_path: Path, task: str, pattern: str) -> None:
     with job(tmp_path, [*WEFT, *run(tmp_path, task), "--workers", "2", "--pattern", pattern]) as everyone:
-        terminate_and_check(everyone, tmp_path)
+        terminate_and_check(everyone, tmp_path, (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, TERM))
 
 
 @pytest.mark.multiprocess
@@ -147,3 +156,32 @@ def test_only_ctrl_c_counts_as_a_second_signal(signals: list[int], count: int) -
         for number in signals:
             signal.raise_signal(number)
     assert interrupts.count == count
+
+
+def test_an_ignored_sighup_stays_ignored() -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with Interrupts():
+            assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+@pytest.mark.multiprocess
+def test_a_run_saves_when_its_terminal_is_closed(tmp_path: Path) -> None:
+    master, terminal = os.openpty()
+    on_terminal = ["sh", "-c", f'TERM=xterm exec "$@" >{os.ttyname(terminal)} 2>&1', "sh"]
+    os.close(terminal)
+    with job(tmp_path, [*on_terminal, *WEFT, *run(tmp_path), "--workers", "2"]) as everyone:
+        os.close(master)
+        time.sleep(1)  # writes fail before the shell forwards the signal
+        terminate_and_check(everyone, tmp_path, (signal.SIGHUP,))
+        assert everyone[0].wait() in (130, -signal.SIGHUP)  # a repeated signal may hit Python's shutdown
+
+
+@pytest.mark.multiprocess
+def test_no_process_of_a_task_survives_a_killed_launcher(tmp_path: Path) -> None:
+    with job(tmp_path, [*WEFT, *run(tmp_path, f"{__name__}:WithHelpers"), "--workers", "2"]) as everyone:
+        assert [process.name() for process in everyone].count("sleep") == 2  # that of the preflight is gone
+        everyone[0].kill()
+        wait_until(lambda: not any(map(is_running, everyone)))

@@ -5,36 +5,30 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import sys
 from concurrent.futures import Future
-from pathlib import Path
 from typing import Any, cast
 
 from weft.clusters import network_interfaces
 from weft.clusters.agents.agent import RemoteAgent
-from weft.clusters.agents.versions import GREETING, digest_of, versions
+from weft.clusters.agents.versions import GREETING, versions
 from weft.clusters.channel import Channel, Inbox, StandardStreams
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.message_pipe import Pipe
 from weft.comm.tls import Stream, key_in_memory
-from weft.errors import ConfigError, MemberFailed
+from weft.errors import MemberFailed
+from weft.machine.child_processes import handle_stop_signals
 from weft.utils.debug_log import debug_log
 
 
 def main() -> None:
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: sys.exit(1))
+    handle_stop_signals(lambda *_: sys.exit(1))
     streams, settings = StandardStreams(), Future[dict[str, Any]]()
     os.write(streams.output, b"\n" + GREETING + json.dumps(versions()).encode() + b"\n")
 
     def set_up(channel: Channel, op: str, args: dict[str, Any]) -> str:
-        channel.silence_s, theirs = args["silence_s"], args["modules"]
-        if stale := [path for path in theirs if os.path.exists(path) and digest_of([Path(path)]) != theirs[path]]:
-            raise ConfigError(
-                f"It has another version of {', '.join(stale)}. Weft copies only the task file, so copy the modules "
-                "that the task imports to every host."
-            )
+        channel.silence_s = args["silence_s"]
+        os.environ.update(args["variables"])
         # The third field is the address at which ssh has reached this host.
         reached_at = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], "127.0.0.1"][0]
         address = "127.0.0.1" if args["is_alone"] else network_interfaces.own_address(reached_at)
@@ -49,7 +43,7 @@ def main() -> None:
     given = settings.result()
     with contextlib.suppress(OSError):
         os.chdir(given["folder"])
-    sys.path[:0] = given["path"]  # first, as if the task file were loaded from there
+    sys.path.append(given["folder"])  # as the `weft` command does
     with (
         contextlib.suppress(MemberFailed),  # the launcher closes the connection when it is done
         debug_log(lambda line: channel.send({"log": line})),  # the user does not see this process's stderr

@@ -19,6 +19,8 @@ from weft.clusters.agents.remote_storage import receive_file, send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
+from weft.clusters.pinned_sources import read_sources
+from weft.config import TaskRef
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, SPANS
@@ -70,7 +72,8 @@ class RemoteAgent(Agent):
         super().__init__(fork_server, channel.call, address, key)
         self.channel, self.task = channel, task
         self.copy: KeptCopy | None = None
-        self._source = b""  # of the launcher's task file
+        self._sources = read_sources(msgspec.convert(task, TaskRef)) if task else {}
+        self._script: dict[str, Any] | None = None  # the reference to the script of `weft launch`
         self._advice = ""  # on how to continue without the launcher
         self.callback(channel.inbox.close)
         self.callback(channel.close)
@@ -123,32 +126,37 @@ class RemoteAgent(Agent):
             for note in self.fork_server.restore_environment(wanted):
                 print(escape_controls(note), file=sys.stderr)
         else:
-            self._source = command.pop("source", self._source)
+            if self.task and "members" in command:  # an agent that the user has started runs only its own code
+                command["sources"] = self._sources
             if indexes := command.pop("indexes", b""):
                 (self.scratch / DATA).write_bytes(indexes)
             for member in command.get("members", ()):
-                self._localize(member["payload"])
+                self._localize(member["payload"], command["sources"])
             super().execute(command)
 
-    def _localize(self, payload: dict[str, Any]) -> None:
-        payload["config"]["task"] = self._task_for(payload["config"]["task"], lambda: self.scratch)
+    def _localize(self, payload: dict[str, Any], sources: dict[str, bytes]) -> None:
+        task = payload["config"]["task"]
+        if "script" in payload:  # it may start new interpreters, which need real files
+            self._script = self._script or self._task_on_disk(task, sources, self.scratch)
+        payload["config"]["task"] = self.task or self._script or task
         if payload["config"].get("key"):
             payload["config"]["key"] = self.key
         if payload.get("run_dir"):
             payload["run_dir"] = str(self.scratch)
 
-    def _task_for(self, task: dict[str, Any], folder: Callable[[], Path]) -> dict[str, Any]:
-        """Return a reference to ``task`` that is valid here. Its file goes into ``folder`` unless this host has it."""
+    def _task_on_disk(self, task: dict[str, Any], sources: dict[str, bytes], folder: Path) -> dict[str, Any]:
+        """Return a reference to ``task`` in real files. They are written to ``folder`` unless this host has them."""
         place, _, name = task["target"].rpartition(":")
         if self.task is not None or not place.endswith(".py"):
             return self.task or task
         with contextlib.suppress(OSError):
-            if Path(place).read_bytes() == self._source:
+            if all(Path(path).read_bytes() == source for path, source in sources.items()):
                 return task
-        if not (copy := folder() / Path(place).name).exists() or copy.read_bytes() != self._source:
-            logger.debug("Copying the task to %s, because this host lacks the launcher's version", copy)
-            copy.write_bytes(self._source)
-        return task | {"target": f"{copy}:{name}"}
+        for path, source in sources.items():
+            copy = Path(f"{folder}/code{path}")
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(source)
+        return task | {"target": f"{folder}/code{place}:{name}"}
 
     def _send_spans(self, member: int) -> None:
         for path in self.scratch.glob(f"{SPANS}/*-{member}.*"):
@@ -169,8 +177,7 @@ class RemoteAgent(Agent):
             return discard_copy(path_of_copy(**args)) if op == "discard" else None
         assert self.copy is not None
         if op == "settings":
-            folder, self._source = self.copy.folder.path, args["source"]
-            task = self._task_for(args["config"]["task"], lambda: folder)
+            task = self._task_on_disk(args["config"]["task"], args["sources"], self.copy.folder.path)
             return self.copy.write_settings(args["config"] | {"task": task}, args["origin"])
         return receive_file(self.copy.folder.path, **args)
 

@@ -25,6 +25,7 @@ from weft.clusters.agents.routes import Address, Route, RoutedStore, serve_store
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.gateway import Call
 from weft.clusters.message_pipe import Pipe
+from weft.machine.child_processes import STOP_SIGNALS
 from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path, memory_file, unnamed_file
 from weft.resilience.checkpoint_copies import publish_copy
@@ -60,7 +61,7 @@ class KeeperProcess:
     def _start(self) -> tuple[subprocess.Popen[bytes], Channel]:
         ours, theirs = socket.socketpair()
         # Slurm signals every process of a job, but the keeper must stay until the last snapshot is on disk.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*STOP_SIGNALS, signal.SIGINT})
         try:
             command = [sys.executable, "-m", __name__, *self._arguments]
             process = subprocess.Popen(

@@ -19,7 +19,7 @@ from weft.storage.run_folder import ORIGIN, RunFolder
 
 #: The settings of a copy. It resumes on its own host, unless the user names others.
 ON_ONE_HOST = {"cluster": "local", "hosts": "", "key": "", "insecure": False, "checkpoint_copy": "", "faults": []}
-ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1}
+ON_ONE_HOST |= {"link": AUTO, "port": 0, "collective": AUTO, "min_workers": 1, "env": None}
 
 
 def path_of_copy(original: str, run_id: str) -> Path:

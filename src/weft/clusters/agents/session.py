@@ -88,7 +88,6 @@ class AgentSession(Session):
         self._store, self._changed = dict[str, str](), threading.Condition()
         self._starts = itertools.count()
         self._announcements: dict[str, dict[str, Any]] = {}  # the latest commands that every new agent needs too
-        self._sources: dict[str, bytes] = {}
 
     # The agents
 
@@ -261,25 +260,17 @@ class AgentSession(Session):
     def _start_on(self, node: Node, action: str, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
         node.running.update(spec.member for spec in members)
         command = msgspec.to_builtins({"do": action, "members": members, "links": links})
+        command["sources"] = self.sources
         if node not in self.nodes:
             return self._lose(node, "the connection was closed")
         for member in command["members"] if node.channel is not None else ():
             payload = member["payload"]
             task = payload["config"]["task"]
             task["pickled"] = b""  # unpickling can run any code, so an agent uses its own instance
-            command["source"] = self.source_of(task["target"])
             if member["member"] < 0 and payload.get("run_dir"):
                 with contextlib.suppress(FileNotFoundError):
                     command["indexes"] = Path(payload["run_dir"], DATA).read_bytes()
         self._send(node, command)
-
-    def source_of(self, target: str) -> bytes:
-        """Return the content of a task's file as local workers would read it now, or nothing if there is no file."""
-        place = target.rpartition(":")[0]
-        if place.endswith(".py"):
-            with contextlib.suppress(OSError):  # loading the task reports it
-                self._sources[place] = Path(place).read_bytes()
-        return self._sources.get(place, b"")
 
     def _reset(self) -> None:
         """Forget the previous processes' addresses."""

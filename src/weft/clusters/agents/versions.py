@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import contextlib
 import hashlib
 import importlib.metadata
 import platform
@@ -26,29 +24,6 @@ def versions() -> dict[str, str]:
         "torch": torch,
         "python": ".".join(platform.python_version_tuple()[:2]),
     }
-
-
-def imported_files(module: str, folder: Path) -> dict[str, str]:
-    """Return the digests of the files in ``folder`` that ``module`` imports, directly or not, by path.
-
-    ``module`` is a dotted name or the path of a file, which is itself left out. Nothing is imported.
-    """
-
-    def files_of(name: str, base: Path) -> list[Path]:
-        parts = [part for part in name.split(".") if part]
-        stems = [base.joinpath(*parts[:count]) for count in range(1, len(parts) + 1)]
-        return [path for stem in stems for path in (Path(f"{stem}.py"), stem / "__init__.py") if path.is_file()]
-
-    found = [Path(module)] if module.endswith(".py") else files_of(module, folder)
-    for path in found:  # which grows meanwhile
-        with contextlib.suppress(OSError, SyntaxError, ValueError, IndexError):  # the real import reports it
-            for node in ast.walk(ast.parse(path.read_bytes())):
-                if isinstance(node, ast.Import | ast.ImportFrom):
-                    level, package = getattr(node, "level", 0), getattr(node, "module", None) or ""
-                    base = path.parents[level - 1] if level else folder
-                    for alias in node.names:
-                        found += [new for new in files_of(f"{package}.{alias.name}", base) if new not in found]
-    return {str(path): digest_of([path]) for path in found if str(path) != module}
 
 
 def digest_of(paths: Sequence[Path]) -> str:

@@ -153,8 +153,8 @@ class HostCopy:
             if (path := self.folder.path / name).exists() and self._sent.get(name) != (now := path.stat().st_mtime_ns):
                 if name == CONFIG:
                     config, origin = self.folder.config(), msgspec.to_builtins(self.folder.origin())
-                    source = self.session.source_of(config.task.target)
-                    self._call("settings", config=msgspec.to_builtins(config), origin=origin, source=source)
+                    sources = self.session.sources
+                    self._call("settings", config=msgspec.to_builtins(config), origin=origin, sources=sources)
                 else:
                     send_file(self._call, self.folder.path, name)
                 self._sent[name] = now

@@ -71,7 +71,11 @@ class ScriptConsole(Warnings):
     def on_idle(self) -> None:
         if not self._is_live or not self.summary.members or time.monotonic() - self._drawn_s < REFRESH_S:
             return
-        self._drawn_s, (columns, rows) = time.monotonic(), os.get_terminal_size(2)
+        self._drawn_s = time.monotonic()
+        try:
+            columns, rows = os.get_terminal_size(2)
+        except OSError:  # the terminal has been closed
+            return
         if rows < 3:
             return
         # Move down and up again, which frees the last row if the cursor is in it.

@@ -18,6 +18,7 @@ from weft.clusters.agents.session import AgentSession, LocalSession
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.interrupts import Interrupts
+from weft.clusters.pinned_sources import read_sources
 from weft.clusters.process_monitor import Polled, ProcessMonitor
 from weft.clusters.ssh import SshSession
 from weft.config import Config, TaskRef
@@ -52,11 +53,14 @@ def open_session(
     """Yield a session that runs the script on this machine, or through ssh on ``hosts``."""
     with SshSession(None) if hosts else LocalSession(ForkServerClient(None, shares_stdin=shares_stdin)) as session:
         session.runs_trials = runs_trials
+        task = TaskRef(name="script", target=spec.target)
+        session.sources = read_sources(task)
         if hosts:
             session.shares_stdin = shares_stdin
             deadline_s = spec.request.deadline_s or DEADLINE_S
-            task = TaskRef(name="script", target=spec.target)
-            session.join({}, Config(task=task, pattern="", hosts=hosts, deadline_s=min(deadline_s, RETURN_S)))
+            session.join(
+                {}, Config(task=task, pattern="", hosts=hosts, env=spec.env, deadline_s=min(deadline_s, RETURN_S))
+            )
         yield session
 
 

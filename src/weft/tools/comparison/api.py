@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from weft.clusters.host_list import parse_hosts
+from weft.clusters.host_list import parse_env, parse_hosts
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.virtual_hosts import why_not
 from weft.config import COMPARISON_SETTINGS
@@ -57,6 +57,7 @@ def compare(
     deadline_s: float = 60.0,
     network: str | None = None,
     hosts: str | Sequence[str] = "",
+    env: str | Sequence[str] | None = None,
     insecure: bool = False,
     rounds: int = 0,
     max_slowdown: float | None = None,
@@ -124,6 +125,7 @@ def compare(
         raise Incompatible("network emulates a network on this machine, but hosts uses a real one. Remove one of them.")
     if insecure and not hosts:
         raise Incompatible("insecure allows unencrypted traffic between hosts. Add hosts, or remove the option.")
+    env = parse_env(env, hosts)
     slots = parse_hosts(hosts, workers) if hosts else {}
     workers = sum(slots.values()) if hosts else WORKERS if workers is None else workers
     if workers < 1:
@@ -142,7 +144,9 @@ def compare(
         )
     name = task if isinstance(task, str) else type(task).__name__
     options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
-    place = OnHosts(task, options, slots, insecure) if hosts else trial_environment(network, task, options, workers)
+    place = (
+        OnHosts(task, options, slots, insecure, env) if hosts else trial_environment(network, task, options, workers)
+    )
     code = code_of(task, of_script)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()

@@ -29,6 +29,7 @@ class ThisMachine:
 
     network: str = "this machine"
     hosts: str = ""
+    env: list[str] | None = None
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int) -> None:
         self.task, self.task_options, self.workers = task, task_options, workers
@@ -73,10 +74,16 @@ class OnHosts(ThisMachine):
     """An environment that runs the trials on real hosts. They share one agent per host."""
 
     def __init__(
-        self, task: Task | str, task_options: Mapping[str, Any], slots: Mapping[str, int], insecure: bool
+        self,
+        task: Task | str,
+        task_options: Mapping[str, Any],
+        slots: Mapping[str, int],
+        insecure: bool,
+        env: list[str] | None = None,
     ) -> None:
         super().__init__(task, task_options, sum(slots.values()))
         self.hosts, self.insecure = format_hosts(slots), insecure
+        self.env = env
         self.cluster, self.network = pick_cluster("auto", slots), f"the hosts {self.hosts}"
         self.first, self.on_one_host = next((name, count) for name, count in slots.items() if count)
 
@@ -92,4 +99,6 @@ class OnHosts(ThisMachine):
 
     def _config(self, pattern: str, options: Mapping[str, Any], settings: Mapping[str, Any]) -> Config:
         hosts = self.first if settings.get("workers") == 1 else self.hosts
-        return super()._config(pattern, options, {**settings, "hosts": hosts, "insecure": self.insecure})
+        return super()._config(
+            pattern, options, {**settings, "hosts": hosts, "env": self.env, "insecure": self.insecure}
+        )

@@ -55,6 +55,7 @@ class ScriptTrials(Trials):
             workers=asked.workers,
             threads=settings.get("threads"),
             insecure=isinstance(place, OnHosts) and place.insecure,
+            env=place.env,
             metrics=options["metrics"],
             budget={name: settings[name] for name in BUDGETS if name in settings},
             is_virtual_network=bool(asked.network),

@@ -148,6 +148,7 @@ class TaskTrials(Trials):
         words = [word for each in assignments(self.asked.task_options) for word in ("-t", each)]
         if entry.text != BASELINE:
             words += ["--hosts", self.hosts] if self.hosts else ["--workers", str(self.asked.workers)]
+            words += [f"--env={name}" for name in config.env or ()]
             words += ["--insecure"] * config.insecure + ["--pattern", entry.pattern]
         words += [word for each in assignments(options) for word in ("-o", each)]
         words += [word for name, x in settings.items() for word in (f"--{name.removesuffix('_s')}", str(x))]

@@ -18,7 +18,7 @@ import msgspec
 from weft.clusters import PRELOAD
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import LinkSpec
-from weft.clusters.host_list import format_hosts, parse_hosts
+from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.local import Local
 from weft.clusters.ssh import Hosts
@@ -53,14 +53,23 @@ FIX_NCCL = (
 FIX_NETWORK = "Allow TCP connections between the hosts on all ports, at the addresses through which ssh reaches them."
 
 
-def diagnose(hosts: str, insecure: bool, timeout_s: float, on_begin: Callable[[str], None]) -> list[Finding]:
+def diagnose(
+    hosts: str, insecure: bool, timeout_s: float, on_begin: Callable[[str], None], env: list[str] | None = None
+) -> list[Finding]:
     """Check this machine or ``hosts``, and then train with each pattern. ``on_begin`` gets the name of each check."""
     if not 1 <= timeout_s <= 86_400:
         raise ConfigError(f"--timeout {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
     if insecure and not hosts:
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
     slots, findings = parse_hosts(hosts) if hosts else {"": 1}, list[Finding]()
-    examiner = partial(Examiner, findings=findings, insecure=insecure, timeout_s=timeout_s, on_begin=on_begin)
+    examiner = partial(
+        Examiner,
+        findings=findings,
+        insecure=insecure,
+        timeout_s=timeout_s,
+        on_begin=on_begin,
+        env=parse_env(env, hosts),
+    )
     gpus: dict[str, int] = {}  # of each host that works
     with Interrupts():
         for host in slots:
@@ -111,11 +120,12 @@ class Examiner(Observer):
         insecure: bool,
         timeout_s: float,
         on_begin: Callable[[str], None],
+        env: list[str] | None = None,
     ) -> None:
         self.hosts, self.findings, self.insecure = hosts, findings, insecure
         self.timeout_s, self.on_begin = timeout_s, on_begin
         self.host = next(iter(hosts)) if len(hosts) == 1 else ""
-        self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts))
+        self.config = Config(task=TaskRef(name="doctor"), pattern="allreduce", hosts=format_hosts(hosts), env=env)
         self._session: AgentSession | None = None
         self._printed: dict[int, str] = {}  # in the current check, by process
 

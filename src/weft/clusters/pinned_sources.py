@@ -1,0 +1,107 @@
+"""The task's source files as they were at launch, which a run's processes import in place of those on disk."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import linecache
+import os
+import pickletools
+import re
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import decode_source, spec_from_file_location
+from pathlib import Path
+from types import CodeType
+
+from weft.config import TaskRef
+
+INSTALLED = re.compile(r"/(site-packages|dist-packages|lib(64)?/python[\d.]+t?)(/|$)")
+#: The name of a module, except for the large libraries that may be installed from a checkout.
+LOCAL_MODULE = re.compile(r"(?!(weft|torch|transformers)\b)\w[\w.*]{0,200}")
+PINNED: dict[str, bytes] = {}  # the files that this process imports from memory, by path
+
+
+def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
+    """Return the task's file and the local modules that it may import, by path. Nothing is imported.
+
+    ``folder`` is the working directory of the run. A file that is listed needlessly is simply never imported.
+    """
+    place = task.target.rpartition(":")[0]
+    pending = [Path(place)] if place.endswith(".py") else []
+    nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
+    roots = {Path(entry) for entry in (folder, *nearby, *sys.path) if not INSTALLED.search(str(entry))}
+    sources: dict[str, bytes] = {}
+
+    def find(name: str, bases: set[Path] = roots) -> None:
+        if LOCAL_MODULE.fullmatch(name):
+            for stem in bases:
+                for part in name.split("."):
+                    stem /= part
+                    pending.append(Path(f"{stem}.py"))
+                    # The modules of a package are often imported by computed names, so all of them are included.
+                    if os.path.isfile(stem / "__init__.py"):
+                        pending.extend(stem.glob("*.py"))
+
+    find(place)
+    if task.pickled:  # it names its modules among any number of other strings
+        local = {path.stem for root in roots for path in root.glob("*")}
+        for _, value, _ in pickletools.genops(task.pickled):
+            if isinstance(value, str) and value.partition(".")[0] in local:
+                find(value)
+
+    for path in pending:  # which grows meanwhile
+        with contextlib.suppress(OSError, SyntaxError, ValueError, IndexError):  # the real import reports it
+            file = os.path.abspath(path)
+            if file in sources:
+                continue
+            sources[file] = path.read_bytes()
+            for node in ast.walk(ast.parse(sources[file])):
+                match node:
+                    case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
+                        find(name)
+                    case ast.ImportFrom(module, names, level):
+                        for alias in names:
+                            name = f"{module}.{alias.name}" if module else alias.name
+                            find(name, {path.parents[level - 1]} if level else roots)
+    return sources
+
+
+def pin(sources: dict[str, bytes]) -> None:
+    """Make this process and its forks import ``sources``, even if the files have changed or do not exist here."""
+    PINNED.clear()
+    PINNED.update(sources)
+    if PinnedLoader not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), PinnedLoader)
+
+
+class PinnedLoader(SourceFileLoader):
+    """Finds and loads pinned files under their original paths. It reads any other file from disk."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        tail = name.rpartition(".")[2]
+        if not any(f"/{tail}" in file for file in PINNED):
+            return None
+        namespace = None
+        for entry in path or sys.path:
+            stem = os.path.abspath(Path(entry, tail))
+            for file in (f"{stem}/__init__.py", f"{stem}.py"):
+                if file in PINNED:
+                    return spec_from_file_location(name, file, loader=cls(name, file))
+            on_disk = PathFinder.find_spec(name, [entry])
+            if on_disk and on_disk.origin:
+                return None
+            if not on_disk and any(file.startswith(f"{stem}/") for file in PINNED):
+                namespace = ModuleSpec(name, None)
+                namespace.submodule_search_locations = [stem]
+        return namespace
+
+    def get_code(self, fullname: str) -> CodeType:
+        source = PINNED[self.path] if self.path in PINNED else self.get_data(self.path)
+        code = self.source_to_code(source, self.path)
+        # Tracebacks, TorchScript and Triton read the source through this cache.
+        lines = [f"{line}\n" for line in decode_source(source).split("\n")]
+        linecache.cache[self.path] = (len(source), None, lines, self.path)
+        return code
