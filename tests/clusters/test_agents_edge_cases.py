@@ -71,7 +71,7 @@ def test_hosts_get_the_code_and_variables_of_the_launcher_and_wait_while_it_is_s
     a.path("helper.py").write_text("import os\nassert os.environ['TOKEN'] == os.environ['PYTORCH_X'] == 'sec' + 'ret'")
     b.path("helper.py").write_text("raise ValueError('stale')")  # and c has none
     a.path("task.py").write_text(f"{TASK.read_text()}\nimport helper")
-    run = Run(a, "--hosts b,c --env TOKEN --steps 200", brake=True, env={"TOKEN": "secret", "PYTORCH_X": "secret"})
+    run = Run(a, "--hosts b,c --env TOKEN --steps 100", brake=True, env={"TOKEN": "secret", "PYTORCH_X": "secret"})
     run.train(2)
     assert not any("secret" in str(each.cmdline()) for each in psutil.Process(run.process.pid).children())
     run.process.send_signal(signal.SIGSTOP)

@@ -329,7 +329,7 @@ class ForkServer:
     def _on_child_ended(self) -> None:
         with contextlib.suppress(BlockingIOError):
             os.read(self.wake_read, 4096)
-        while self.children:
+        while True:  # adopted orphans must be reaped too
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED)
             except ChildProcessError:

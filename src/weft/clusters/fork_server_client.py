@@ -153,7 +153,7 @@ class ForkServerClient:
         code = self._process.returncode
         number = max(0, -(code or 0))
         cause = f"killed by {signal.Signals(number).name}" if number else f"exit status {code}"
-        message = f"The supervisor of the workers (pid {self._process.pid}) died: {cause}."
+        message = f"The supervisor of the workers (pid {self.pid}) died: {cause}."
         return MemberFailed(message, cause=cause, signal=number)
 
 
@@ -182,7 +182,7 @@ def here() -> str:
 def session_of(pid: int) -> int:
     try:
         return os.getsid(pid)
-    except (ProcessLookupError, PermissionError):
+    except OSError:
         return 0
 
 

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -96,8 +95,10 @@ def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[bytes]:
         die_with_parent(parent)
         handle_stop_signals(signal.SIG_IGN)
 
-    start = partial(subprocess.Popen, command, start_new_session=True, preexec_fn=prepare, **streams)
-    return spawner_thread(parent).submit(start).result()
+    started = spawner_thread(parent).submit(
+        subprocess.Popen, command, start_new_session=True, preexec_fn=prepare, **streams
+    )
+    return started.result()
 
 
 class SshProcess:

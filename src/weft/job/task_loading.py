@@ -168,9 +168,9 @@ def check_arguments(task: Task) -> None:
 def _load_file(path: Path) -> ModuleType:
     check_file(str(path))
     name = f"weft_task_{path.stem}"
-    spec = importlib.util.spec_from_file_location(name, path, loader=PinnedLoader(name, str(path)))
+    loader = PinnedLoader(name, str(path))
+    spec = importlib.util.spec_from_file_location(name, path, loader=loader)
     assert spec is not None
-    assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     default_to_fork()  # a new interpreter cannot import the module by this name
@@ -178,7 +178,7 @@ def _load_file(path: Path) -> ModuleType:
     if folder not in sys.path:
         sys.path.insert(0, folder)  # like `python file.py`, so that a task can import sibling modules
     try:
-        spec.loader.exec_module(module)
+        loader.exec_module(module)
     except BaseException as error:
         del sys.modules[name]
         raise _import_failed(str(path), error) from error

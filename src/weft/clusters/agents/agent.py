@@ -135,12 +135,13 @@ class RemoteAgent(Agent):
             super().execute(command)
 
     def _localize(self, payload: dict[str, Any], sources: dict[str, bytes]) -> None:
-        task = payload["config"]["task"]
+        config = payload["config"]
+        task = config["task"]
         if "script" in payload:  # it may start new interpreters, which need real files
             self._script = self._script or self._task_on_disk(task, sources, self.scratch)
-        payload["config"]["task"] = self.task or self._script or task
-        if payload["config"].get("key"):
-            payload["config"]["key"] = self.key
+        config["task"] = self.task or self._script or task
+        if config.get("key"):
+            config["key"] = self.key
         if payload.get("run_dir"):
             payload["run_dir"] = str(self.scratch)
 

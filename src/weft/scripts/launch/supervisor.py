@@ -74,8 +74,11 @@ class ScriptAttempt:
     def __init__(
         self, spec: ScriptSpec, session: AgentSession, log: ScriptLog, sinks: OutputSinks, interrupts: Interrupts
     ) -> None:
-        payload = {"script": msgspec.to_builtins(spec), "target": spec.target}
-        payload["config"] = {"task": {"target": spec.target}}
+        payload = {
+            "script": msgspec.to_builtins(spec),
+            "target": spec.target,
+            "config": {"task": {"target": spec.target}},
+        }
         members = [
             MemberSpec(rank, "worker", "weft.scripts.worker:main", payload, streams=sinks.streams)
             for rank in range(spec.workers)

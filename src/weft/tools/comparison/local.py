@@ -79,7 +79,7 @@ class OnHosts(ThisMachine):
         task_options: Mapping[str, Any],
         slots: Mapping[str, int],
         insecure: bool,
-        env: list[str] | None = None,
+        env: list[str] | None,
     ) -> None:
         super().__init__(task, task_options, sum(slots.values()))
         self.hosts, self.insecure = format_hosts(slots), insecure
