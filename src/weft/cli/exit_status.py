@@ -121,8 +121,6 @@ def _report_error(error: WeftError) -> None:
 
 def _let_speak() -> None:
     """Sleep so that rank 0 can print its error first. torchrun kills rank 0 as soon as another rank exits."""
-    from weft.machine.child_processes import handle_stop_signals
-
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-    handle_stop_signals(signal.SIG_DFL)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
     time.sleep(RANK_0_GRACE_S)

@@ -31,7 +31,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
     place = task.target.rpartition(":")[0]
     pending = [Path(place)] if place.endswith(".py") else []
     nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
-    roots = {Path(entry) for entry in (folder, *nearby, *sys.path) if not INSTALLED.search(str(entry))}
+    roots = {Path(entry) for entry in (folder, *map(str, nearby), *sys.path) if not INSTALLED.search(entry)}
     sources: dict[str, bytes] = {}
 
     def find(name: str, bases: set[Path] = roots) -> None:

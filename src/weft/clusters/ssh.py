@@ -95,10 +95,8 @@ def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[bytes]:
         die_with_parent(parent)
         handle_stop_signals(signal.SIG_IGN)
 
-    started = spawner_thread(parent).submit(
-        subprocess.Popen, command, start_new_session=True, preexec_fn=prepare, **streams
-    )
-    return started.result()
+    start = partial(subprocess.Popen, command, start_new_session=True, preexec_fn=prepare, **streams)
+    return spawner_thread(parent).submit(start).result()
 
 
 class SshProcess:
