@@ -1,7 +1,5 @@
 """The task's source files as they were at launch, which a run's processes import in place of those on disk."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import linecache
@@ -32,7 +30,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
     pending = [Path(place)] if place.endswith(".py") else []
     nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
     roots = {Path(entry) for entry in (folder, *map(str, nearby), *sys.path) if not INSTALLED.search(entry)}
-    sources: dict[str, bytes] = {}
+    sources = {}
 
     def find(name: str, bases: set[Path] = roots) -> None:
         if LOCAL_MODULE.fullmatch(name):

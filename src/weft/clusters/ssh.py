@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +65,8 @@ def remote_command() -> str:
         'exec "$python" -P -m weft.clusters.agents; done; '
         f'echo "{NOT_INSTALLED} (tried: $*)" >&2'
     )
-    variables = [f"{name}={value}" for name, value in os.environ.items() if name == "PYTHONPATH"]  # to find Weft
+    path = os.environ.get("PYTHONPATH")  # it may be needed to find Weft
+    variables = [f"PYTHONPATH={path}"] if path else []
     return shlex.join(["env", *variables, "sh", "-c", script, "sh", *pythons])
 
 
