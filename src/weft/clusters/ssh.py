@@ -89,7 +89,7 @@ def resolve(name: str) -> tuple[tuple[str, ...], bool]:
     return ("here",) if is_here else (host, port, proxy), is_here
 
 
-def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[bytes]:
+def start_helper(command: list[str], **streams: Any) -> subprocess.Popen[Any]:
     """Start a program that dies with this process, but is neither suspended with it nor ended by a stop signal."""
     parent = os.getpid()
 
