@@ -65,6 +65,7 @@ def run(
     restarts: int | None = None,
     skip_bad_steps: int = 0,
     hosts: str | Sequence[str] = "",
+    env: str | Sequence[str] | None = None,
     min_workers: int = 1,
     max_workers: int = 0,
     join_at: str = "",
@@ -117,6 +118,7 @@ def run(
             faults, for as long as the run makes progress. 0 disables all restarts, including those of servers.
         skip_bad_steps: Skip up to this many steps whose loss or gradient is non-finite in a replay too.
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
+        env: The names of additional environment variables to forward to ``hosts``.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
         max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
         join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
@@ -179,6 +181,7 @@ def resume(
     cluster: str | None = None,
     workers: int | None = None,
     hosts: str | Sequence[str] | None = None,
+    env: str | Sequence[str] | None = None,
     device: str | None = None,
     balance: str | None = None,
     link: str | None = None,
