@@ -160,7 +160,7 @@ def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoi
     if first.host and first.kind in ("DataError", "FileNotFoundError") and not (totals.step or run.saver.newest_step()):
         run.folder.began = False  # as if the preflight, which runs on only one host, had failed
         raise DataError(
-            f"On host {first.host}: {first.message.rstrip('.')}. Weft copies only the task file, so every host needs "
+            f"On host {first.host}: {first.message.rstrip('.')}. Weft copies only the code, so every host needs "
             "the data at the same path."
         )
 

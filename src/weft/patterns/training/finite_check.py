@@ -39,7 +39,7 @@ class FiniteCheck:
         self.replica = replica
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         # A hook or a custom optimizer may clean the gradients or skip the step, so only its result is checked.
-        optimizers = getattr(replica.optimizer, "optimizers", [replica.optimizer])
+        optimizers = getattr(replica.optimizer, "parts", [replica.optimizer])
         self.checks_gradients = all(
             type(each).__module__.startswith("torch.") and not has_hooks(each) for each in optimizers
         )
