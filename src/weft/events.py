@@ -7,20 +7,23 @@ emit kinds of its own. Readers ignore the kinds that they do not know.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import functools
+import itertools
 import math
+import mmap
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from io import FileIO
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
 
-from weft.storage.bounded_json import read_json_lines
+from weft.storage.bounded_json import decode_json, read_json_lines
 
 VERSION = 1
 
@@ -114,6 +117,7 @@ class TicksPayload(TypedDict):
     first: int
     last: int
     loss: NotRequired[Losses]  # of the global batch
+    loss_steps: NotRequired[list[int]]  # the steps of those losses, if the log has merged events (also "loss" events)
     own_loss: NotRequired[Losses]
     own_weight: NotRequired[list[float]]
     examples: float  # of all ranks
@@ -136,6 +140,13 @@ class LossPayload(TypedDict):
     first: int
     last: int
     loss: Losses
+
+
+class TotalsPayload(TypedDict):
+    """What a resume needs from all earlier events. Observers do not receive this event."""
+
+    seconds: float  # the active time of all launches
+    losses: list[Any]  # the latest (step, loss) pairs
 
 
 class BalancePayload(TypedDict):
@@ -435,6 +446,10 @@ class EventLog:
             self._file.truncate(self._file.seek(0, os.SEEK_END) - written)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    @property
+    def nbytes(self) -> int:
+        return self._file.tell()
+
     def close(self) -> None:
         self._file.close()
 
@@ -463,10 +478,24 @@ def read_events(path: Path) -> Iterator[Event]:
     return read_json_lines(path, Event)
 
 
+def read_recent_events(path: Path) -> Iterable[Event]:
+    """Return the events from the last "totals" event on, or all of them if there is none."""
+    with (
+        contextlib.suppress(OSError, ValueError, msgspec.DecodeError),  # read_events names a damaged line
+        path.open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+    ):
+        start = data.rfind(b'\n{"kind":"totals"')
+        if start > 0:
+            return [decode_json(line, Event) for line in data[start:].split(b"\n")[1:-1]]
+    return read_events(path)
+
+
 def losses_of(event: Event) -> Iterator[tuple[int, float]]:
     """Yield (step, global batch loss) for each step in ``event``. Several processes may report the same step."""
     if event.kind in ("ticks", "loss"):
-        for step, loss in enumerate(event.values.get("loss", ()), event.values["first"]):
+        steps = event.values.get("loss_steps") or itertools.count(event.values["first"])
+        for step, loss in zip(steps, event.values.get("loss", ())):
             yield step, number(loss)
 
 

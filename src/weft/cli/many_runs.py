@@ -261,7 +261,7 @@ def chaos(
     o: PatternSettings,
     pattern: PatternOption = "allreduce",
     faults: Annotated[
-        str, typer.Option(metavar="KINDS", help="The kinds of faults: kill (SIGKILL), freeze (SIGSTOP) or both.")
+        str, typer.Option(metavar="KINDS", help="The kinds of faults: kill, freeze, hang, reset, corrupt, host.")
     ] = "kill,freeze",
     count: Annotated[int, typer.Option(help="Number of faults. --seed selects their times and victims.")] = 3,
     data: Data = None,
@@ -274,7 +274,7 @@ def chaos(
     verbose: Verbose = False,
     **settings: Any,
 ) -> None:
-    """Test a task's recovery from killed and frozen processes.
+    """Test a task's recovery from failures of processes, connections and hosts.
 
     Compares the run with an undisturbed twin. Exits with status 3 if the pattern's guarantee was broken, and with
     status 1 if no fault landed.

@@ -276,6 +276,7 @@ class Session(ABC):
     is_virtual_network: bool = False  # all workers are on one machine but communicate over a virtual network
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     runs_trials: bool = False  # its runs are unattended, so a frozen worker is killed even without restarts
+    takes_faults: bool = False  # its processes handle the signals of `weft chaos`
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:

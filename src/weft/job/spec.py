@@ -37,6 +37,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     per_host: int = 1  # the largest number of workers on one host
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
+    takes_faults: bool = False  # see Session.takes_faults
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
     resume_from: str = ""
     saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name

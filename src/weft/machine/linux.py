@@ -287,3 +287,8 @@ def set_malloc_thresholds(mmap_bytes: int, trim_bytes: int) -> None:
     with contextlib.suppress(OSError):
         _call("mallopt", M_MMAP_THRESHOLD, mmap_bytes)
         _call("mallopt", M_TRIM_THRESHOLD, trim_bytes)
+
+
+def reset_connection(fd: int) -> None:
+    """Abort a TCP connection, so that both of its ends get ECONNRESET. The descriptor stays open."""
+    ctypes.CDLL(None).connect(fd, bytes(16), 16)  # an address of the family AF_UNSPEC

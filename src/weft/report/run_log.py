@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,13 +11,17 @@ from io import FileIO
 from typing import Any
 
 from weft.errors import remedy_for
-from weft.events import Event, EventLog, LossAggregator, read_events
+from weft.events import Event, EventLog, LossAggregator, read_recent_events
 from weft.plan import Plan
+from weft.report.event_merging import FREQUENT, ORDERED, merge
 from weft.report.exporters import Observer
 from weft.report.totals import RunTotals
 from weft.storage.run_folder import RunFolder
 
 MAX_UNWRITTEN = 100_000
+DETAIL_BYTES = 2_000_000  # per worker; a larger log merges its frequent events
+MERGE_S = 60.0
+TOTALS_BYTES = 500_000  # the distance between "totals" events, and so the most that a resume reads
 
 
 class RunLog:
@@ -32,11 +38,16 @@ class RunLog:
         self._has_write_failed = False
         self._warnings: set[str] = set()
         self._unwritten = deque[Event](maxlen=MAX_UNWRITTEN)  # kept until the disk has room again
+        self._merged: dict[object, Event] = {}  # not written yet
+        self._flushed_s = 0.0
+        self._detail_bytes = math.inf
+        self._totals_offset = 0
 
     def __enter__(self) -> RunLog:
         return self
 
     def __exit__(self, *exc: object) -> None:
+        self._flush()
         self._events.close()
         for file in self._outputs.values():
             file.close()
@@ -48,7 +59,7 @@ class RunLog:
 
     def restore_history(self, step: int) -> None:
         """Restore the totals from the events logged before the run was resumed at ``step``."""
-        self.totals.restore_history(read_events(self.folder.events), step)
+        self.totals.restore_history(read_recent_events(self.folder.events), step)
 
     def emit(self, kind: str, **values: Any) -> None:
         """Log an event from the launcher itself."""
@@ -59,17 +70,47 @@ class RunLog:
             if event.values.get("once") and event.values["text"] in self._warnings:
                 return
             self._warnings.add(event.values["text"])
-        with self._writing():
-            self._unwritten.append(event)
-            while self._unwritten:
-                self._events.write(self._unwritten[0])
-                self._unwritten.popleft()
+        self._record(event)
         self.totals.add(event)
         self.observer.on_event(event)
         if event.kind == "view" and "members" in event.values:
             self._losses = LossAggregator(len(event.values["members"]))
         if "own_loss" in event.values and (global_loss := self._losses.add(event)):
             self.on_event(global_loss)
+
+    def _record(self, event: Event) -> None:
+        """Write ``event``, or merge it into the next event of its kind that is written."""
+        if event.kind == "plan":
+            config = self.folder.config()
+            # The uploads to trackers read the file, and need every event.
+            self._detail_bytes = math.inf if config.track else DETAIL_BYTES * config.workers
+        if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
+            self._totals_offset = self._events.nbytes
+            totals = self.totals
+            values = {"seconds": totals.earlier_s + totals.seconds, "losses": list(totals.losses)}
+            self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
+
+        if event.kind in ORDERED or time.monotonic() > self._flushed_s + MERGE_S:
+            self._flush()
+        if event.kind in FREQUENT and self._events.nbytes > self._detail_bytes:
+            # A script may log different metrics at different steps.
+            key = event.kind, event.member, event.kind == "log" and tuple(event.values)
+            earlier = self._merged.pop(key, None)
+            self._merged[key] = merge(earlier, event) if earlier else event
+        else:
+            self._write(event)
+
+    def _flush(self) -> None:
+        self._flushed_s = time.monotonic()
+        self._write(*self._merged.values())
+        self._merged.clear()
+
+    def _write(self, *events: Event) -> None:
+        self._unwritten += events
+        with self._writing():
+            while self._unwritten:
+                self._events.write(self._unwritten[0])
+                self._unwritten.popleft()
 
     def on_output(self, member: int, text: str) -> None:
         with self._writing():

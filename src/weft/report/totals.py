@@ -6,7 +6,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
 
-from weft.events import EndedEarlyPayload, Event, losses_of
+from weft.events import EndedEarlyPayload, Event, losses_of, number
 from weft.report.run_state import MemberTotals, RunState, discard_after
 
 TRAIN_LOSS_STEPS = 50
@@ -24,8 +24,11 @@ class RunTotals(RunState):
         self.saving_s = 0.0
 
     def add(self, event: Event) -> None:
-        super().add(event)
         values = event.values
+        if event.kind == "totals":  # it replaces the earlier events, which a resume does not read
+            self.seconds = values["seconds"]
+            self.losses += ((step, number(loss)) for step, loss in values["losses"])
+        super().add(event)
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
         match event.kind:

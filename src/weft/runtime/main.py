@@ -27,6 +27,7 @@ from weft.patterns.training.devices import joiner_device, worker_device
 from weft.patterns.training.task_device import explaining_device_errors
 from weft.resilience import checkpoint
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
+from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
 from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
@@ -150,6 +151,8 @@ def work(handle: ProcessHandle) -> None:
         if config.faults:
             own_faults = [fault for fault in connections.faults if fault.rank == rank]
             inject_task_faults(task, own_faults, step=connections.current_step)
+        if job.takes_faults:
+            install_fault_handlers()
         links = connections.links
         saver.links = list(links.values())
         world = links.pop(WORLD, None) or SoloLink()

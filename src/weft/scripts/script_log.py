@@ -16,7 +16,7 @@ import msgspec
 
 from weft.config import Config
 from weft.errors import Interrupted, RunFolderError
-from weft.events import Event, EventLog, read_events
+from weft.events import Event, EventLog, read_recent_events
 from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
@@ -87,7 +87,7 @@ class ScriptLog(RunLog):
         folder.write(PLAN, begin.plan)
         self.observer.on_plan(begin.plan)
         # Weft cannot tell where an unmodified script resumes, so its steps continue the count.
-        ticks = (e.step for e in read_events(folder.events) if e.kind == "ticks")
+        ticks = (e.step for e in read_recent_events(folder.events) if e.kind in ("ticks", "totals"))
         self._offset = self.totals.step = max(ticks, default=0) if begin.start == "unknown" else 0
         self.emit("plan", text=f"{begin.plan.task} x {begin.plan.pattern}", is_attached=begin.start != "unknown")
         if is_again and begin.start != "checkpoint":

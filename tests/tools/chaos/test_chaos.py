@@ -100,16 +100,23 @@ def test_only_options_that_depend_on_timing_or_noise_waive_equality():
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
-    [("--faults=kil", "kill"), ("--count=0", "count=0"), ("--restarts=1", "--restarts"), ("--workers=0", "workers=0")],
+    [
+        ("--faults=kil", "kill"),
+        ("--count=0", "count=0"),
+        ("--restarts=1", "--restarts"),
+        ("--workers=0", "workers=0"),
+        ("--faults=host", "--hosts"),
+        ("--faults=reset --link=shm", "--link tcp"),
+    ],
 )
 def test_invalid_arguments_are_rejected(arguments, message):
-    done = weft_command("chaos", "digits", arguments)
+    done = weft_command("chaos", "digits", *arguments.split())
     assert done.returncode == 2
     assert message in done.stderr
 
 
 def test_a_run_without_progress_counts_as_hung(tmp_path):
-    injector = Injector([], os.getpid(), tmp_path / "events.jsonl", 0.0, -1.0, lambda part: None)
+    injector = Injector([], None, tmp_path / "events.jsonl", 0.0, -1.0, lambda part: None)
     injector.on_event(Event(kind="ticks", step=4, values={"last": 4}))
     with pytest.raises(weft.MemberFailed, match="hung"):
         injector.on_idle()
@@ -138,6 +145,13 @@ def test_a_task_that_cannot_recover_fails(task, tmp_path):
     status, result, _ = chaos_command(task, tmp_path, "--steps=40", "--count=2", "--save-every=2", *options)
     assert (status, result["passed"]) == (3, False)
     assert "stale" in result["failure"] if options else result["difference"] > 0
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("kind", "pattern"), [("hang", "pipeline"), ("reset", "allreduce"), ("corrupt", "sharded")])
+def test_a_fault_inside_a_worker_leaves_no_trace(kind, pattern, tmp_path):
+    result = weft.chaos(Blocks("plain"), pattern, faults=kind, count=1, steps=40, deadline_s=5, run_dir=tmp_path)
+    assert (result.failure, result.landed, result.difference) == ("", 1, 0), result
 
 
 @pytest.mark.multiprocess

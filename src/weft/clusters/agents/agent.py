@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import signal
 import sys
 import tempfile
 from collections.abc import Callable
@@ -109,6 +110,8 @@ class RemoteAgent(Agent):
                         f"{self._advice or 'Check its output for the cause.'}",
                         member=0,
                     )
+                if command["do"] == "die":
+                    signal.raise_signal(signal.SIGKILL)
                 if command["do"] == "end":
                     return dict(command["outcome"])
                 self.execute(command)

@@ -313,6 +313,10 @@ class AgentSession(Session):
     def kill(self, member: int | None = None) -> None:
         self.signal(signal.SIGKILL, member)
 
+    def kill_agent(self, member: int) -> None:
+        """Kill the remote agent that runs ``member``. Its processes die with it."""
+        self._send(self._node_of(member), {"do": "die"})
+
     def _send_to_all(self, command: dict[str, Any]) -> None:
         for node in self._started:
             self._send(node, command)
@@ -402,4 +406,5 @@ class LocalSession(AgentSession):
         """Prepare the session for another run. Return False if it cannot be reused and must be closed."""
         self.is_virtual_network = False
         self.runs_trials = False
+        self.takes_faults = False
         return self.fork_server.reset() and self.fork_server.wake(preload)

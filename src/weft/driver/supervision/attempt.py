@@ -92,6 +92,7 @@ class Attempt:
             saving=prepared.saving,
             pause_at=run.pause_at,
             mtbf_s=run.saver.mtbf_s,
+            takes_faults=run.session.takes_faults,
             is_spread=not run.session.is_local,
             hosts=() if run.session.is_local else run.session.hosts,
             resume_from=found.path if found else "",

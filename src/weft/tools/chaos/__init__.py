@@ -1,1 +1,1 @@
-"""`weft chaos`: a run whose processes are killed and frozen, checked against an undisturbed twin."""
+"""`weft chaos`: a run with injected faults, checked against an undisturbed twin."""

@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from weft.clusters import PRELOAD
+from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.clusters.interrupts import Interrupts
-from weft.clusters.local import Local
 from weft.config import CHAOS_SETTINGS, Config
-from weft.driver import make_config, start
+from weft.driver import make_config, open_cluster, start
 from weft.driver.launch import new_name
 from weft.driver.planning.prepare import prepare
 from weft.driver.unknown_arguments import explains_unknown_arguments
@@ -25,7 +24,7 @@ from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.exporters import SilentObserver
 from weft.storage.run_folder import RunFolder
-from weft.tools.chaos.injector import SIGNALS, Injector, Stopwatch, make_schedule
+from weft.tools.chaos.injector import KINDS, Injector, Stopwatch, make_schedule
 from weft.tools.chaos.results import ChaosResult, Guarantee
 
 if TYPE_CHECKING:
@@ -45,6 +44,8 @@ def chaos(
     task_options: Mapping[str, Any] | None = None,
     pattern_options: Mapping[str, Any] | None = None,
     workers: int | None = None,
+    hosts: str | Sequence[str] | None = None,
+    insecure: bool = False,
     steps: int | None = None,
     epochs: float | None = None,
     batch: int | None = None,
@@ -64,14 +65,15 @@ def chaos(
     run_dir: str | Path | None = None,
     on_progress: Callable[[str, float], None] = lambda run, part: None,
 ) -> ChaosResult:
-    """Train a task twice, kill or freeze processes of the second run, and check the pattern's guarantee.
+    """Train a task twice, inject faults into the second run, and check the pattern's guarantee.
 
     This is the Python equivalent of `weft chaos`. Arguments that are not listed here are those of ``weft.run``.
 
     Args:
-        faults: The kinds of faults, as a list or separated by commas: "kill" (SIGKILL) and "freeze" (SIGSTOP).
+        faults: The kinds of faults, as a list or separated by commas: "kill" (SIGKILL), "freeze" (SIGSTOP), "hang"
+            (a blocked forward pass), "reset" (of TCP connections), "corrupt" (a NaN gradient) and "host" (a lost host).
         count: The number of faults.
-        workers: The number of workers. Defaults to 2.
+        workers: The number of workers. Defaults to 2, or to those of ``hosts``.
         seed: The seed of both runs and of the fault schedule.
         run_dir: The folder for the two run folders, twin/ and disturbed/. Defaults to a new folder in runs/.
         on_progress: Called with "twin" or "disturbed" and the fraction of that run that is done.
@@ -89,29 +91,40 @@ def chaos(
         >>> assert result.passed, result.verdict
     """
     settings = {name: value for name, value in locals().items() if name in CHAOS_SETTINGS}
-    settings["workers"] = 2 if workers is None else workers
+    settings["workers"] = 2 if workers is None and not hosts else workers
     kinds = [kind.strip() for kind in faults.split(",")] if isinstance(faults, str) else list(faults)
     for kind in kinds or [""]:
-        if not isinstance(kind, str) or kind not in SIGNALS:
-            raise UnknownName.of("fault", str(kind), SIGNALS)
+        if not isinstance(kind, str) or kind not in KINDS:
+            raise UnknownName.of("fault", str(kind), KINDS)
     if not isinstance(count, int) or count < 1:
         raise ConfigError(f"count={count!r} is invalid. Use an integer of 1 or more.")
-    config = make_config(task, pattern, Local(), task_options or {}, pattern_options or {}, **settings)
+    if "host" in kinds and not hosts:
+        raise ConfigError("The fault 'host' kills the agent of another host, but this run has none. Add --hosts.")
+    if "reset" in kinds and link != "gloo":
+        if link not in ("auto", "tcp"):
+            raise ConfigError(f"The fault 'reset' breaks TCP connections, which --link {link} avoids. Use --link tcp.")
+        settings["link"] = "tcp"
+    config = make_config(
+        task, pattern, "auto" if hosts else "local", task_options or {}, pattern_options or {}, **settings
+    )
     folder = Path("runs", f"chaos-{new_name(config, '')}") if run_dir is None else Path(run_dir)
     disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
     if RunFolder.holds_run(disturbed.path):
         raise ConfigError(f"{str(folder)!r} already contains a chaos test. Choose another --run-dir.")
 
-    session = Local().open(PRELOAD)
-    with session:
+    with open_cluster(config) as session:
+        assert isinstance(session, AgentSession)
+        session.takes_faults = True
         clock = Stopwatch(partial(on_progress, TWIN))
         twin = start(config, session, clock, folder / TWIN, interrupts)
         # The stored config has the choices that depend on timing, such as a pipeline's schedule.
         config = msgspec.structs.replace(RunFolder.open(twin.run_dir).config(), task=config.task)
+        # Decide now, because planning needs all hosts.
+        guarantee, after_resize = guarantees_of(config, session)
         schedule = make_schedule(kinds, count, seed, twin.steps)
         timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
         step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
-        injector = Injector(schedule, session.pid, disturbed.events, step_s, timeout_s, say)
+        injector = Injector(schedule, session, disturbed.events, step_s, timeout_s, say)
         run, failure = None, ""
         try:
             run = start(config, session, injector, disturbed.path, interrupts)
@@ -119,7 +132,6 @@ def chaos(
             if isinstance(error, Interrupted) or interrupts.count or not injector.records:
                 raise
             failure = error.message
-        guarantee = guarantee_of(config, session, is_resized=injector.is_resized and run is not None)
 
     from weft.finished_run.difference import diff_runs  # it imports torch
     from weft.report.html import write_report
@@ -133,7 +145,7 @@ def chaos(
     result = ChaosResult(
         faults=injector.records,
         landed=landed,
-        guarantee=guarantee,
+        guarantee=after_resize if run and injector.is_resized else guarantee,
         metric=metric,
         twin_value=twin.as_json()[metric],
         failure=failure,
@@ -152,14 +164,13 @@ def chaos(
     )
 
 
-def guarantee_of(config: Config, session: Session, is_resized: bool) -> Guarantee:
-    """Return how close to its twin a run must end. ``is_resized`` is True if its world size changed."""
+def guarantees_of(config: Config, session: Session) -> tuple[Guarantee, Guarantee]:
+    """Return how close to its twin a run must end, at the same world size and after a resize."""
     if not registry.build(config.pattern, config.pattern_options).recovery.is_reproducible:
-        return "metric"
-    if not is_resized:
-        return "exact"
+        return "metric", "metric"
     prepared = prepare(config, session, SilentObserver(), None)
     pattern, facts = prepared.pattern, prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
     is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.running)
-    return "rounding" if is_equivalent and all(p.dtype == "float64" for p in facts.params if p.trainable) else "metric"
+    is_float64 = all(p.dtype == "float64" for p in facts.params if p.trainable)
+    return "exact", "rounding" if is_equivalent and is_float64 else "metric"

@@ -5,22 +5,23 @@ from __future__ import annotations
 import contextlib
 import math
 import random
-import signal
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
+import msgspec
 
+from weft.clusters.agents.session import AgentSession
 from weft.errors import MemberFailed
 from weft.events import Event, EventLog
 from weft.plan import Plan
 from weft.report.formatting import format_members
 from weft.report.progress import ProgressObserver
+from weft.resilience.signaled_faults import SIGNALS
 from weft.tools.chaos.results import FaultRecord
 
-SIGNALS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
+KINDS = (*SIGNALS, "host")
 SPAN = 0.75  # the part of the run that faults are spread over; the rest is a margin, so that the last one lands
 IN_RESTART = 0.25  # the probability that a fault hits the restart after the previous one
 IDLE_S = 0.1  # the longest time between two calls of on_idle
@@ -66,7 +67,7 @@ class Injector(Stopwatch):
     """An observer that carries out a schedule of faults. Each fault waits until the previous one has been detected.
 
     Args:
-        parent: The PID of the run's fork server. Only its children are signaled.
+        session: The run's session, which delivers the faults.
         events: The run's event log, to which each fault is appended.
         step_s: The twin's time per step. It places a fault between two progress reports.
         timeout_s: The time without progress after which the run counts as hung.
@@ -75,23 +76,27 @@ class Injector(Stopwatch):
     def __init__(
         self,
         schedule: Sequence[PlannedFault],
-        parent: int,
+        session: AgentSession,
         events: Path,
         step_s: float,
         timeout_s: float,
         say: Callable[[float], None],
     ) -> None:
         super().__init__(say)
-        self.parent, self.events, self.step_s, self.timeout_s = parent, events, step_s, timeout_s
+        self.session = session
+        self.events = events
+        self.step_s = step_s
+        self.timeout_s = timeout_s
         self.pending, self.records = list(schedule), list[FaultRecord]()
         self.step = self.restored_step = 0  # the latest reported step, and the latest one that a restart loaded
         self.is_resized = False
-        self._running: dict[int, tuple[Event, psutil.Process]] = {}  # by member, with its "started" event
+        self._running: dict[int, Event] = {}  # the "started" event of each member
         self._reported_at = math.inf  # when self.step was reported; infinite while training is interrupted
         self._sent: PlannedFault | None = None  # the fault that has not been detected yet
         self._hung_at = math.inf
 
     def on_event(self, event: Event) -> None:
+        event = msgspec.structs.replace(event, time=time.time())  # the clocks of other hosts may differ
         super().on_event(event)
         match event.kind:
             case "started":
@@ -112,6 +117,7 @@ class Injector(Stopwatch):
                     record.steps_repeated = record.step - self.step
             case "resized":
                 self.is_resized = True
+                self._running.clear()
 
     def _on_started(self, event: Event) -> None:
         if self._sent and event.member == self.records[-1].member:  # the victim was already exiting, so try again
@@ -120,15 +126,13 @@ class Injector(Stopwatch):
             self._sent = None
         self._reported_at = math.inf
         self._hung_at = time.monotonic() + self.timeout_s
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if (process := psutil.Process(event.values["pid"])).ppid() == self.parent:
-                self._running[event.member] = event, process
+        self._running[event.member] = event
 
     def _on_ticks(self, event: Event) -> None:
         if event.step >= self.step:
             self.step, self._reported_at = event.step, event.time
             self._hung_at = time.monotonic() + self.timeout_s
-        started_at = self._running[event.member][0].time if event.member in self._running else 0.0
+        started_at = self._running[event.member].time if event.member in self._running else 0.0
         for record in self.records:
             if record.recover_s is None and started_at > record.detected_at:
                 record.recover_s = event.time - record.detected_at
@@ -141,23 +145,31 @@ class Injector(Stopwatch):
             raise MemberFailed(f"It hung, with no progress for {self.timeout_s:.0f} s after step {self.step}.")
         if self._sent or not self.pending or self.step >= self.steps:
             return
-        fault, victims = self.pending[0], sorted(self._running)
+        fault = self.pending[0]
+        victims = [member for member in sorted(self._running) if self._can_hit(fault.kind, member)]
         wait_s = self._reported_at + (fault.step - self.step) * self.step_s - time.time()
         if fault.in_restart and self.records and self.records[-1].recover_s is None:
-            if new := [member for member in victims if self._running[member][0].time > self.records[-1].detected_at]:
+            if new := [member for member in victims if self._running[member].time > self.records[-1].detected_at]:
                 victims, wait_s = new, 0.0
         if victims and wait_s < IDLE_S:
             time.sleep(max(0.0, wait_s))
-            self._send(fault, *self._running.pop(victims[int(fault.pick * len(victims))]))
+            self._send(fault, self._running.pop(victims[int(fault.pick * len(victims))]))
 
-    def _send(self, fault: PlannedFault, started: Event, process: psutil.Process) -> None:
+    def _can_hit(self, kind: str, member: int) -> bool:
+        if kind == "host":
+            return self.session.host_of(member) != self.session.own_host
+        return kind not in ("hang", "corrupt") or self._running[member].role == "worker"  # servers run no model
+
+    def _send(self, fault: PlannedFault, started: Event) -> None:
         now = time.time()
-        try:
-            process.send_signal(SIGNALS[fault.kind])  # psutil checks that the PID has not been reused
-        except psutil.NoSuchProcess:
-            return
+        if fault.kind == "host":
+            self.session.kill_agent(started.member)
+        else:
+            self.session.signal(SIGNALS[fault.kind], started.member)
         self._sent, self._reported_at = self.pending.pop(0), math.inf
         self.records.append(FaultRecord(fault.kind, started.role, started.member, self.step, now))
-        values = {"text": f"{fault.kind} {format_members(started.role, [started.member])} (pid {process.pid})"}
+        values = {
+            "text": f"{fault.kind} {format_members(started.role, [started.member])} (pid {started.values['pid']})"
+        }
         with contextlib.suppress(OSError), contextlib.closing(EventLog(self.events)) as log:
             log.write(Event(kind="fault", time=now, role="driver", step=self.step, values=values))
