@@ -291,4 +291,4 @@ def set_malloc_thresholds(mmap_bytes: int, trim_bytes: int) -> None:
 
 def reset_connection(fd: int) -> None:
     """Abort a TCP connection, so that both of its ends get ECONNRESET. The descriptor stays open."""
-    ctypes.CDLL(None).connect(fd, bytes(16), 16)  # an address of the family AF_UNSPEC
+    _libc.connect(fd, bytes(16), 16)  # an address of the family AF_UNSPEC

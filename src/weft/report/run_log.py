@@ -22,6 +22,7 @@ MAX_UNWRITTEN = 100_000
 DETAIL_BYTES = 2_000_000  # per worker; a larger log merges its frequent events
 MERGE_S = 60.0
 TOTALS_BYTES = 500_000  # the distance between "totals" events, and so the most that a resume reads
+TOTALS_LOSSES = 200
 
 
 class RunLog:
@@ -72,6 +73,11 @@ class RunLog:
             self._warnings.add(event.values["text"])
         self._record(event)
         self.totals.add(event)
+        if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
+            self._totals_offset = self._events.nbytes
+            totals = self.totals
+            values = {"seconds": totals.earlier_s + totals.event_s, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
+            self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)
         if event.kind == "view" and "members" in event.values:
             self._losses = LossAggregator(len(event.values["members"]))
@@ -84,11 +90,6 @@ class RunLog:
             config = self.folder.config()
             # The uploads to trackers read the file, and need every event.
             self._detail_bytes = math.inf if config.track else DETAIL_BYTES * config.workers
-        if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
-            self._totals_offset = self._events.nbytes
-            totals = self.totals
-            values = {"seconds": totals.earlier_s + totals.seconds, "losses": list(totals.losses)}
-            self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
 
         if event.kind in ORDERED or time.monotonic() > self._flushed_s + MERGE_S:
             self._flush()
