@@ -361,7 +361,7 @@ class AgentSession(Session):
 
     def kill_agent(self, member: int) -> None:
         """Kill the remote agent that runs ``member``. Its processes die with it."""
-        self._send(self._node_of(member), {"do": "die"})
+        self._send(self.node_of(member), {"do": "die"})
 
     def _send_to_all(self, command: dict[str, Any]) -> None:
         for node in self._started:
