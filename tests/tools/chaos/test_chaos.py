@@ -150,7 +150,17 @@ def test_a_task_that_cannot_recover_fails(task, tmp_path):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("kind", "pattern"), [("hang", "pipeline"), ("reset", "allreduce"), ("corrupt", "sharded")])
 def test_a_fault_inside_a_worker_leaves_no_trace(kind, pattern, tmp_path):
-    result = weft.chaos(Blocks("plain"), pattern, faults=kind, count=1, steps=24, deadline_s=5, run_dir=tmp_path)
+    options = {"microbatches": 2} if pattern == "pipeline" else None
+    result = weft.chaos(
+        Blocks("plain"),
+        pattern,
+        pattern_options=options,
+        faults=kind,
+        count=1,
+        steps=40,
+        deadline_s=5,
+        run_dir=tmp_path,
+    )
     assert (result.failure, result.landed, result.difference) == ("", 1, 0), result
 
 

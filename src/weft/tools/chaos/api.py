@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 TWIN, DISTURBED = "twin", "disturbed"
-HANG_MARGIN_S = 10.0
+HANG_MARGIN_S = 60.0  # the run's own watchdog must act first, and it allows extra time for a first step
 
 
 @explains_unknown_arguments

@@ -98,6 +98,8 @@ class Injector(Stopwatch):
     def on_event(self, event: Event) -> None:
         event = msgspec.structs.replace(event, time=time.time())  # the clocks of other hosts may differ
         super().on_event(event)
+        if event.kind in ("started", "restarted", "resized"):
+            self._hung_at = time.monotonic() + self.timeout_s
         match event.kind:
             case "started":
                 self._on_started(event)
@@ -125,7 +127,6 @@ class Injector(Stopwatch):
             self.records.pop()
             self._sent = None
         self._reported_at = math.inf
-        self._hung_at = time.monotonic() + self.timeout_s
         self._running[event.member] = event
 
     def _on_ticks(self, event: Event) -> None:
