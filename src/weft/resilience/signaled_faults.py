@@ -23,8 +23,11 @@ def install_fault_handlers() -> None:
     import torch  # the launcher imports this module too
     from torch.nn.modules.module import register_module_forward_hook
 
+    def block(*_: object) -> None:
+        threading.Event().wait()
+
     def hang(*_: object) -> None:
-        register_module_forward_hook(lambda *_: threading.Event().wait())
+        register_module_forward_hook(block)
 
     def reset(*_: object) -> None:
         for connection in psutil.Process().net_connections("tcp"):
@@ -34,7 +37,7 @@ def install_fault_handlers() -> None:
     def corrupt(*_: object) -> None:
         def corrupt_gradient(module: object, inputs: object, output: object) -> None:
             if isinstance(output, torch.Tensor) and output.requires_grad:
-                output.register_hook(lambda grad: grad * torch.nan)  # type: ignore[no-untyped-call]
+                output.register_hook(lambda grad: grad * torch.nan)
                 hook.remove()
 
         hook = register_module_forward_hook(corrupt_gradient)
