@@ -287,6 +287,7 @@ class Session(ABC):
     is_task_checked: bool = False  # an earlier preflight in this session has looked for mistakes in the task
     runs_trials: bool = False  # its runs are unattended, so a frozen worker is killed even without restarts
     sources: Mapping[str, bytes] = {}  # the files that new processes import from memory (see pinned_sources.py)
+    takes_faults: bool = False  # its processes handle the signals of `weft chaos`
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def place(self, workers: int, servers: int = 0, replicas: int = 1) -> tuple[list[str], list[str]]:

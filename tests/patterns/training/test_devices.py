@@ -129,7 +129,9 @@ def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPa
 
 
 def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
-    facts = msgspec.structs.replace(facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3)
+    facts = msgspec.structs.replace(
+        facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3, worker_gpus=(0, 1, 0, 1, 2)
+    )
     show(3)
     assert [worker_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
     show(2)
@@ -162,7 +164,7 @@ def test_under_a_launcher_workers_tell_which_gpu_they_see(
 
     monkeypatch.setattr(driver_facts, "call", call)
     monkeypatch.setattr(driver_facts, "call_all", call_all)
-    session: Any = SimpleNamespace(hosts=((0, 1),), apart=False, spans_hosts=True)
+    session: Any = SimpleNamespace(hosts=((0, 1),), gpus=(0, 1), setup_s=0.0, spans_hosts=True)
     if asked == "cuda" and not apart:
         with pytest.raises(ConfigError, match="torch sees 1 GPU here. Use --nproc-per-node 1"):
             driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
