@@ -162,7 +162,8 @@ COMPARISON_SETTINGS = (
 #: The settings of `weft chaos`. The others change the failure policy, depend on timing, or cannot serve two runs.
 CHAOS_SETTINGS = (
     *COMPARISON_SETTINGS,
-    *("link", "collective", "save_every", "eval_every", "keep_best", "stop_early", "min_workers", "hosts", "insecure"),
+    *("link", "collective", "save_every", "eval_every", "keep_best", "stop_early", "min_workers"),
+    *("hosts", "env", "insecure"),
 )
 
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence

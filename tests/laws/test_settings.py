@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.clusters import test_hosts_faults, test_torchrun
+from tests.clusters import test_agents_edge_cases, test_hosts_faults, test_torchrun
 from tests.driver.supervision import test_replays
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
@@ -491,6 +491,7 @@ REJECTED = [
 TESTED_ELSEWHERE = {
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,
+    "env": test_agents_edge_cases.test_hosts_get_the_code_and_variables_of_the_launcher_and_wait_while_it_is_suspended,
     "insecure": test_torchrun.test_two_hosts_end_with_the_parameters_of_local,
     "metrics_port": test_exporters.test_prometheus_scrapes_a_run_that_goes,
 }

@@ -9,15 +9,16 @@ import select
 import sys
 
 HEARTBEAT = b"\1\0\0\0\x80"  # an empty message, as ``Pipe`` encodes it
-HEARTBEAT_S = 0.5
+HEARTBEAT_MS = 500
 
 
 def receive(size: int) -> bytearray:
     data = bytearray()
+    poll = select.poll()
+    poll.register(0, select.POLLIN)
+    poll.register(1, select.POLLERR)  # ssh has exited
     while len(data) < size:
-        # The write end of a pipe counts as readable once its reader has exited.
-        ready, _, _ = select.select([0, 1], [], [], HEARTBEAT_S)
-        if ready == [0]:
+        if [fd for fd, _ in poll.poll(HEARTBEAT_MS)] == [0]:
             data += os.read(0, size - len(data)) or sys.exit()
         else:
             os.write(1, HEARTBEAT)

@@ -49,6 +49,9 @@ class Interrupts:
     def __enter__(self) -> Interrupts:
         if threading.current_thread() is threading.main_thread():
             self._before = handle_stop_signals(self._on_signal)
+            for number, handler in self._before.items():  # a program keeps its own handlers, except for SIGTERM
+                if number != signal.SIGTERM and callable(handler) and not str(handler.__module__).startswith("weft."):
+                    signal.signal(number, handler)
             self._before[signal.SIGINT] = signal.signal(signal.SIGINT, self._on_signal)
             # A terminal may be gone before its SIGHUP arrives. Replace the lowest layer, which all output passes.
             for stream in (sys.__stdout__, sys.__stderr__):

@@ -29,7 +29,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
     place = task.target.rpartition(":")[0]
     pending = [Path(place)] if place.endswith(".py") else []
     nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
-    roots = {Path(entry) for entry in (folder, *map(str, nearby), *sys.path) if not INSTALLED.search(entry)}
+    roots = {Path(entry) for entry in (folder, *nearby, *sys.path) if not INSTALLED.search(str(entry))}
     sources = {}
 
     def find(name: str, bases: set[Path] = roots) -> None:
@@ -37,10 +37,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
             for stem in bases:
                 for part in name.split("."):
                     stem /= part
-                    pending.append(Path(f"{stem}.py"))
-                    # The modules of a package are often imported by computed names, so all of them are included.
-                    if os.path.isfile(stem / "__init__.py"):
-                        pending.extend(stem.glob("*.py"))
+                    pending.extend(map(Path, filter(os.path.isfile, (f"{stem}.py", f"{stem}/__init__.py"))))
 
     find(place)
     if task.pickled:  # it names its modules among any number of other strings
@@ -55,6 +52,8 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
             if file in sources:
                 continue
             sources[file] = path.read_bytes()
+            if path.name == "__init__.py":  # the modules of a package are often imported by computed names
+                pending.extend(path.parent.glob("*.py"))
             for node in ast.walk(ast.parse(sources[file])):
                 match node:
                     case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
@@ -83,21 +82,29 @@ class PinnedLoader(SourceFileLoader):
         if not any(f"/{tail}" in file for file in PINNED):
             return None
         namespace = None
+        portions = []  # every folder that may hold a part of the namespace
         for entry in path or sys.path:
+            if not isinstance(entry, str):
+                continue
             stem = os.path.abspath(Path(entry, tail))
-            for file in (f"{stem}/__init__.py", f"{stem}.py"):
-                if file in PINNED:
-                    return spec_from_file_location(name, file, loader=cls(name, file))
             on_disk = PathFinder.find_spec(name, [entry])
-            if on_disk and on_disk.origin:
+            origin = on_disk and on_disk.origin
+            for file in (f"{stem}/__init__.py", f"{stem}.py"):
+                if file in PINNED and not str(origin).endswith(".so"):  # a compiled module precedes its source
+                    return spec_from_file_location(name, file, loader=cls(name, file))
+            if origin:
                 return None
+            portions.append(stem)
             if not on_disk and any(file.startswith(f"{stem}/") for file in PINNED):
                 namespace = ModuleSpec(name, None)
-                namespace.submodule_search_locations = [stem]
+                namespace.submodule_search_locations = portions
         return namespace
 
     def get_code(self, fullname: str) -> CodeType:
         source = PINNED[self.path] if self.path in PINNED else self.get_data(self.path)
+        with contextlib.suppress(OSError):
+            if source != self.get_data(self.path):
+                print(f"{self.path} differs from its version at launch, which this run imports.", file=sys.stderr)
         code = self.source_to_code(source, self.path)
         # Tracebacks, TorchScript and Triton read the source through this cache.
         lines = [f"{line}\n" for line in decode_source(source).split("\n")]

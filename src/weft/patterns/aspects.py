@@ -293,6 +293,8 @@ class Recovery(Aspect[P_co]):
     takes_snapshots = False
     #: Whether a non-finite step can be replayed and skipped. All workers must share one ``GradientAllReduce``.
     replays_bad_steps = False
+    #: The faults of `weft chaos` that the launcher never sees.
+    absorbed_faults: tuple[str, ...] = ()
 
     @property
     def is_reproducible(self) -> bool:

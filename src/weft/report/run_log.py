@@ -77,7 +77,7 @@ class RunLog:
         if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
             self._totals_offset = self._events.nbytes
             totals = self.totals
-            values = {"seconds": totals.earlier_s + totals.event_s, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
+            values = {"seconds": totals.seconds, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
             self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)
         for listener in self.listeners:
@@ -90,9 +90,7 @@ class RunLog:
     def _record(self, event: Event) -> None:
         """Write ``event``, or merge it into the next event of its kind that is written."""
         if event.kind == "plan":
-            config = self.folder.config()
-            # The uploads to trackers read the file, and need every event.
-            self._detail_bytes = math.inf if config.track else DETAIL_BYTES * config.workers
+            self._detail_bytes = DETAIL_BYTES * self.folder.config().workers
 
         if event.kind in ORDERED or time.monotonic() > self._flushed_s + MERGE_S:
             self._flush()
@@ -124,6 +122,8 @@ class RunLog:
         self.observer.on_output(member, text)
 
     def on_idle(self) -> None:
+        if time.monotonic() > self._flushed_s + MERGE_S:
+            self._flush()
         self.observer.on_idle()
 
     def on_plan(self, plan: Plan) -> None:

@@ -105,6 +105,7 @@ def test_only_options_that_depend_on_timing_or_noise_waive_equality():
         ("--count=0", "count=0"),
         ("--restarts=1", "--restarts"),
         ("--workers=0", "workers=0"),
+        ("--env=PATH", "--hosts"),
         ("--faults=host", "--hosts"),
         ("--faults=reset --link=shm", "--link tcp"),
     ],
@@ -113,6 +114,13 @@ def test_invalid_arguments_are_rejected(arguments, message):
     done = weft_command("chaos", "digits", *arguments.split())
     assert done.returncode == 2
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(("kind", "pattern"), [("corrupt", "federated"), ("hang", "ps"), ("reset", "gossip")])
+def test_a_fault_without_a_recovery_is_rejected_before_the_twin(kind, pattern, tmp_path):
+    with pytest.raises(weft.ConfigError, match=f"'{kind}' under {pattern}"):
+        weft.chaos("digits", pattern, faults=["kill", kind], run_dir=tmp_path)
+    assert not (tmp_path / "twin").exists()
 
 
 def test_a_run_without_progress_counts_as_hung(tmp_path):

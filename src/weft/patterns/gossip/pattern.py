@@ -417,6 +417,8 @@ class GossipCosts(CostModel[Gossip]):
 
 
 class GossipRecovery(Recovery[Gossip]):
+    absorbed_faults = ("reset",)
+
     @property
     def is_reproducible(self) -> bool:
         return False  # the peers continue without one that fails

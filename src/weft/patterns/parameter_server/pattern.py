@@ -347,6 +347,7 @@ class ParameterServerWorkload(Workload[ParameterServer]):
 
 
 class ParameterServerRecovery(Recovery[ParameterServer]):
+    absorbed_faults = ("hang",)
     takes_snapshots = True
 
     @property

@@ -46,6 +46,7 @@ def chaos(
     pattern_options: Mapping[str, Any] | None = None,
     workers: int | None = None,
     hosts: str | Sequence[str] | None = None,
+    env: str | Sequence[str] | None = None,
     insecure: bool = False,
     steps: int | None = None,
     epochs: float | None = None,
@@ -108,6 +109,10 @@ def chaos(
     config = make_config(
         task, pattern, "auto" if hosts else "local", task_options or {}, pattern_options or {}, **settings
     )
+    recovery = registry.build(config.pattern, config.pattern_options).recovery
+    for kind in kinds:
+        if kind in recovery.absorbed_faults or (kind == "corrupt" and not recovery.replays_bad_steps):
+            raise ConfigError(f"The fault {kind!r} under {config.pattern} starts no recovery. Remove it from --faults.")
     folder = Path("runs", f"chaos-{new_name(config, '')}") if run_dir is None else Path(run_dir)
     disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
     if RunFolder.holds_run(disturbed.path):
