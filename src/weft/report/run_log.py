@@ -77,7 +77,7 @@ class RunLog:
         if event.kind == "ticks" and self._events.nbytes > self._totals_offset + TOTALS_BYTES:
             self._totals_offset = self._events.nbytes
             totals = self.totals
-            values = {"seconds": totals.seconds, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
+            values = {"seconds": totals.event_s, "losses": list(totals.losses)[-TOTALS_LOSSES:]}
             self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)
         for listener in self.listeners:
