@@ -29,7 +29,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
     place = task.target.rpartition(":")[0]
     pending = [Path(place)] if place.endswith(".py") else []
     nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
-    roots = {Path(entry) for entry in (folder, *nearby, *sys.path) if not INSTALLED.search(str(entry))}
+    roots = {Path(entry) for entry in map(str, (folder, *nearby, *sys.path)) if not INSTALLED.search(entry)}
     sources = {}
 
     def find(name: str, bases: set[Path] = roots) -> None:
@@ -77,7 +77,7 @@ class PinnedLoader(SourceFileLoader):
     """Finds and loads pinned files under their original paths. It reads any other file from disk."""
 
     @classmethod
-    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+    def find_spec(cls, name: str, path: Sequence[object] | None, target: object = None) -> ModuleSpec | None:
         tail = name.rpartition(".")[2]
         if not any(f"/{tail}" in file for file in PINNED):
             return None
