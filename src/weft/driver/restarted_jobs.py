@@ -14,7 +14,6 @@ from weft.utils.run_origin import Launch, Origin
 RUNS = Path("runs")
 #: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
-NEWER = {"env", "skip_bad_steps", "skipped_steps", "gathers_bf16"}
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
@@ -81,8 +80,7 @@ def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping
         return ""
     changed = [
         f"{name} {origin.command.get(name, 'nothing')}, here {command.get(name, 'nothing')}"
-        for name in sorted(origin.command.keys() | command.keys())
-        # A run that an earlier version started lacks the newer settings.
-        if origin.command.get(name) != command.get(name) and name not in NEWER - origin.command.keys()
+        for name in sorted(origin.command or command)  # a run of an earlier version lacks the newer settings
+        if origin.command.get(name) != command.get(name)
     ]
     return f"started by another command of this job ({'; '.join(changed)})" if changed else None
