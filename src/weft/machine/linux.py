@@ -294,15 +294,16 @@ def thread_usage(pid: int) -> dict[int, tuple[float, int]]:
     return usage
 
 
-def tcp_bytes() -> dict[str, int]:
-    """Return the bytes that each TCP socket of this process has delivered and received, by descriptor."""
+def tcp_bytes() -> dict[int, int]:
+    """Return the bytes that each TCP socket of this process has delivered and received, by inode."""
     counts = {}
     with contextlib.suppress(OSError):
-        for fd in os.listdir(PROC / "self/fd"):
+        for fd in map(int, os.listdir(PROC / "self/fd")):
             info = (ctypes.c_uint64 * 17)()  # struct tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
             size = ctypes.c_uint32(ctypes.sizeof(info))
-            if _getsockopt(int(fd), IPPROTO_TCP, TCP_INFO, info, ctypes.byref(size)) == 0:
-                counts[fd] = sum(info[15:])
+            if _getsockopt(fd, IPPROTO_TCP, TCP_INFO, info, ctypes.byref(size)) == 0:
+                with contextlib.suppress(OSError):  # it may have been closed since
+                    counts[os.fstat(fd).st_ino] = sum(info[15:])
     return counts
 
 

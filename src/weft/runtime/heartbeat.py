@@ -41,7 +41,9 @@ class Heartbeat(threading.Thread):
         self.step = step
         self._position: object = None
         self._usage: dict[int, tuple[float, int]] = {}
-        self._bytes: dict[str, int] = {}
+        self._bytes: dict[int, int] = {}
+        self._main_clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._main_cpu_s = 0.0
         signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
 
     def run(self) -> None:
@@ -73,6 +75,12 @@ class Heartbeat(threading.Thread):
             return "waiting"
         if is_inside(threading.main_thread(), STORAGE):
             return "saving"
+
+        # The kernel's I/O counters omit sockets. Pings also reach a stuck process, but do not wake its main thread.
+        old_main_cpu_s = self._main_cpu_s
+        self._main_cpu_s = time.clock_gettime(self._main_clock)
+        if transferred != old_bytes and self._main_cpu_s > old_main_cpu_s:
+            return "busy"
 
         polling = {each.native_id for each in threading.enumerate() if each is self or is_inside(each, COMMUNICATION)}
         for thread in usage.keys() - polling:

@@ -1,6 +1,7 @@
 """A run restarts when it makes no progress, and only then."""
 
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -45,6 +46,21 @@ def read_slowly():
     for _ in range(4 * LONG_S):
         Path(__file__).read_bytes()
         time.sleep(0.25)
+
+
+def query_a_slow_service():
+    """Each request has its own connection and a few bytes, as with urllib."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        for _ in range(2 * LONG_S):
+            with socket.socket() as client:
+                client.connect(server.getsockname())
+                client.send(b"request")
+                time.sleep(0.5)
+
+
+def poll_a_flag():
+    while True:
+        time.sleep(0.1)
 
 
 def raise_a_cuda_error():
@@ -115,11 +131,12 @@ def test_a_stalled_run_restarts(tmp_path, pattern, link, stuck):
     assert "time.sleep(3600)" in (tmp_path / "run/hang.txt").read_text().split("\n\n")[1]
 
 
-def test_a_device_fault_restarts_the_run(tmp_path):
-    assert len(disturb(tmp_path, raise_a_cuda_error, 1).values("restarted")) == 1
+@pytest.mark.parametrize(("action", "workers"), [(raise_a_cuda_error, 1), (poll_a_flag, 2)])
+def test_a_device_fault_or_an_endless_wait_restarts_the_run(tmp_path, action, workers):
+    assert len(disturb(tmp_path, action, workers, link="tcp").values("restarted")) == 1
 
 
-@pytest.mark.parametrize("action", [compute, hold_the_gil, compute_in_a_child, read_slowly])
+@pytest.mark.parametrize("action", [compute, hold_the_gil, compute_in_a_child, read_slowly, query_a_slow_service])
 def test_a_long_step_only_warns(tmp_path, action):
     watch = disturb(tmp_path, action, 1)
     assert not watch.values("failed")

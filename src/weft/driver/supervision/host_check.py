@@ -19,7 +19,9 @@ from weft.report.run_log import RunLog
 from weft.utils.run_origin import differing
 
 TOLERANCE = 1e-5
+ROUNDS = 3  # a task with an unseeded generator may repeat its loss by chance
 RETRY_S = 5.0
+WARN_WAITS = 5
 CHECK_WAITS = 60  # a check may take this many times --deadline, beyond the time of the first host's preflight
 
 
@@ -30,16 +32,25 @@ class HostCheck:
         self.session = session
         self.log = log
         self.expected = prepared.facts
-        self.job = Job(config=prepared.config, run_dir=str(log.folder.path), is_checked=True)
+        config = msgspec.structs.replace(prepared.config, device=prepared.facts.device)  # "auto" may hide a lost GPU
+        self.job = Job(config=config, run_dir=str(log.folder.path), is_checked=True)
         self.is_repeatable = False  # the first host has computed the same loss twice
-        self._timeouts: dict[Node, float] = {}  # of the running checks
+        self._due_at: dict[Node, float] = {}  # of the running checks
         self._retry_at = 0.0
 
     def check_all(self, interrupts: Interrupts) -> None:
-        """Raise TaskError if a host computes another loss. Its workers report any other problem."""
+        """Raise TaskError if a host keeps computing another loss. Its workers report any other problem."""
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
         if len(nodes) < 2 or self.session.is_task_checked:
             return
+        problem = self._find_difference(nodes, interrupts)
+        if not problem:
+            return
+        if all(self._find_difference(nodes, interrupts) for _ in range(1, ROUNDS)):
+            raise TaskError(problem)
+        self._warn(f"{problem} Training continues, because the difference did not repeat.")
+
+    def _find_difference(self, nodes: list[Node], interrupts: Interrupts) -> str:
         results: dict[Node, Facts | str | None] = dict.fromkeys(nodes)
         while not all(results.values()):
             results = {node: result or self._result(node) for node, result in results.items()}
@@ -49,11 +60,12 @@ class HostCheck:
 
         for node, result in results.items():
             if not isinstance(result, Facts):
-                self.log.emit("warning", text=f"Host {node.name} failed its check: {result}")
+                self._warn(f"Host {node.name} failed its check: {result}")
             elif node is nodes[0]:
                 self.is_repeatable = math.isclose(result.first_loss, self.expected.first_loss, rel_tol=TOLERANCE / 10)
             elif problem := self._compare(node, result):
-                raise TaskError(problem)
+                return problem
+        return ""
 
     def poll(self) -> None:
         """Advance the checks of new hosts, and admit those that pass."""
@@ -64,9 +76,7 @@ class HostCheck:
             problem = self._compare(node, result) if isinstance(result, Facts) else result
             if problem:
                 self._retry_at = time.monotonic() + RETRY_S
-                self.log.emit(
-                    "warning", text=f"Host {node.name} is not ready, and Weft keeps trying. {problem}", once=True
-                )
+                self._warn(f"Host {node.name} is not ready, and Weft keeps trying. {problem}")
             elif result is not None:
                 node.state = "ready"
                 self.session.change = f"host {node.name} joined"
@@ -74,8 +84,8 @@ class HostCheck:
     def _result(self, node: Node) -> Facts | str | None:
         """Start a check unless one is running. Return its facts or its error, or None until it has ended."""
         session = self.session
-        if node not in self._timeouts:
-            self._timeouts[node] = time.monotonic() + session.setup_s + CHECK_WAITS * self.job.config.deadline_s
+        if node not in self._due_at:
+            self._due_at[node] = time.monotonic() + session.setup_s
             session.start_check(node, msgspec.to_builtins(self.job))
         match node.check_events:
             case [Message(_, data), Exited()]:
@@ -86,10 +96,13 @@ class HostCheck:
             case [Exited() as exited]:
                 result = failure_of(exited, "preflight").cause
             case _:
-                if time.monotonic() > self._timeouts[node]:
+                waits = (time.monotonic() - self._due_at[node]) / self.job.config.deadline_s
+                if waits > WARN_WAITS:
+                    self._warn(f"Waiting for the check of host {node.name}.")
+                if waits > CHECK_WAITS:
                     session.kill_check(node)
                 return None
-        del self._timeouts[node]
+        del self._due_at[node]
         return result
 
     def _compare(self, node: Node, facts: Facts) -> str:
@@ -104,7 +117,8 @@ class HostCheck:
         )
         if facts.processor == expected.processor:
             return text
-        self.log.emit(
-            "warning", text=f"{text} Training continues, because it has another processor ({facts.processor})."
-        )
+        self._warn(f"{text} Training continues, because it has another processor ({facts.processor}).")
         return ""
+
+    def _warn(self, text: str) -> None:
+        self.log.emit("warning", text=text, once=True)

@@ -86,8 +86,9 @@ class Watchdog:
             return
         self._asked_at = math.inf
 
-        # A process sends no heartbeats before it has started, or while native code holds the GIL.
-        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state == "R"]
+        # A process sends no heartbeats before it has started, or while native code holds the GIL to compute
+        # (state R) or to wait for a disk (state D).
+        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state in ("R", "D")]
         if any(member in running or member not in self._beats for member in awaited):
             self._active_at = now
             is_idle = False

@@ -1,0 +1,64 @@
+"""The decisions of the host check, on a session whose hosts report given losses."""
+
+import contextlib
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from weft.clusters.agents.session import Node
+from weft.clusters.base import Exited, Message
+from weft.config import Config
+from weft.driver.supervision import host_check
+from weft.errors import TaskError
+
+pytestmark = pytest.mark.unit
+HANGS = None
+
+
+class Facts(msgspec.Struct):
+    first_loss: float
+    device: str = "cuda"
+    processor: str = ""
+    samples: tuple = ()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_rejected", "warning"),
+    [
+        ([1], [1], False, ""),
+        ([1, 1, 1], [2, 2, 2], True, ""),
+        ([1, 1, 1], [2, 3, 4], True, ""),
+        ([1, 1], [2, 1], False, "computes a loss of 2"),  # an unseeded coin decides on an augmentation
+        ([1, 1, 2], [2, 2, 2], False, "computes a loss of 2"),
+        ([1], [HANGS], False, "Waiting for the check of host b"),
+    ],
+)
+def test_only_a_difference_that_repeats_rejects_the_run(monkeypatch, first, second, is_rejected, warning):
+    monkeypatch.setattr(host_check, "Facts", Facts)
+    nodes = [Node(0, 0, "a", 1), Node(1, 1, "b", 1)]
+    losses = [iter(first), iter(second)]
+
+    def start_check(node, job):
+        assert job["config"]["device"] == "cuda"  # a host without its GPU must not pass on its CPU
+        loss = next(losses[node.rank])
+        reply = Message(-2, {"facts": {"first_loss": loss}, "seconds": 0})
+        node.check_events = [] if loss is HANGS else [reply, Exited(-2, 0, 0)]
+
+    session = SimpleNamespace(
+        hosts=[[0], [1]],
+        node_of=nodes.__getitem__,
+        is_task_checked=False,
+        setup_s=0,
+        poll=lambda _: [],
+        start_check=start_check,
+        kill_check=lambda node: node.check_events.append(Exited(-2, 1, 9)),
+    )
+    prepared = Mock(facts=Facts(1), config=Config(task=None, pattern="allreduce", deadline_s=0.001))
+    log = Mock()
+    with pytest.raises(TaskError, match="Host b") if is_rejected else contextlib.nullcontext():
+        host_check.HostCheck(session, prepared, log).check_all(Mock(count=0))
+    texts = " ".join(call.kwargs["text"] for call in log.emit.call_args_list)
+    assert warning in texts
+    assert bool(warning) == bool(texts)
