@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -15,6 +16,7 @@ from tests.support.strikes import AtSteps, Slow
 
 import weft
 import weft.testing
+from weft.driver.supervision import watchdog
 from weft.finished_run.difference import final_parameters
 
 pytestmark = pytest.mark.multiprocess
@@ -182,3 +184,20 @@ def test_a_transfer_may_take_longer_than_the_deadline(tmp_path, pattern):
     weft.run(Padded(), pattern, **settings, faults=faults, run_dir=tmp_path, observer=watch)
     assert not watch.values("left")
     assert sum(each["bytes_sent"] for each in watch.values("ticks")) > 2 * LONG_S * 3e6
+
+
+@pytest.mark.parametrize(("state", "is_killed"), [("S", True), ("D", False)])
+def test_a_worker_that_falls_silent_within_a_step(monkeypatch, state, is_killed):
+    monkeypatch.setattr(watchdog, "time", Mock(monotonic=lambda: now))
+    now = 0
+    monitor = Mock(deadline_s=60, alive={0: "worker"}, roles={0: "worker"}, last_events={})
+    monitor.session.request_stacks = lambda: monitor.snapshots.update({0: Mock(state=state)})
+    warn = Mock()
+    dog = watchdog.Watchdog(monitor, warn, setup_s=0, is_elastic=False)
+    while now < 75:
+        now += 0.5
+        if now < 10:
+            dog.on_heartbeat(0, "busy")
+        dog.poll()
+    assert monitor.kill.called == is_killed
+    assert warn.called != is_killed

@@ -77,8 +77,9 @@ class Watchdog:
         is_overdue = awaited != workers and now - self._saving_at >= BUSY_LIMITS * limit_s
         is_warning_due = silent_s >= 2 * self._warned_s
 
-        # Collect the stacks before acting.
-        if self._asked_at == math.inf and (is_idle or is_overdue or is_warning_due):
+        # Collect the stacks before acting. Writing them is I/O, so leave a run alone that is about to count as idle.
+        is_active = now - self._active_at < limit_s / 2
+        if self._asked_at == math.inf and (is_idle or is_overdue or (is_active and is_warning_due)):
             self._asked_at = now
             monitor.snapshots = {}
             monitor.session.request_stacks()
