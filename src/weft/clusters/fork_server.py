@@ -260,6 +260,7 @@ class ForkServer:
 
         This waits at most ``DUMP_S`` seconds, because a stopped child cannot respond.
         """
+        states = {pid: process_state(pid) for pid in self.children}  # first, because the signal wakes them
         self.signal(DUMP_STACK)
 
         # Read until every child has responded and all are quiet.
@@ -283,7 +284,7 @@ class ForkServer:
             snapshot = ProcessSnapshot.take(
                 member,
                 pid,
-                state=process_state(pid) if pid in self.children else "X",
+                state=states.get(pid, "X"),
                 stack=stacks.get(member, b"").decode(errors="replace"),
                 call=self.board.read(member),
             )

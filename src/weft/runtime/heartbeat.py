@@ -67,6 +67,8 @@ class Heartbeat(threading.Thread):
         old_bytes = self._bytes if self._usage else transferred
         self._usage = usage
         self._bytes = transferred
+        old_main_cpu_s = self._main_cpu_s
+        self._main_cpu_s = time.clock_gettime(self._main_clock)
         if any(
             count - old_bytes.get(name, 0) > MIN_BYTES_PER_S * self.interval_s for name, count in transferred.items()
         ):
@@ -77,8 +79,6 @@ class Heartbeat(threading.Thread):
             return "saving"
 
         # The kernel's I/O counters omit sockets. Pings also reach a stuck process, but do not wake its main thread.
-        old_main_cpu_s = self._main_cpu_s
-        self._main_cpu_s = time.clock_gettime(self._main_clock)
         if transferred != old_bytes and self._main_cpu_s > old_main_cpu_s:
             return "busy"
 

@@ -190,7 +190,7 @@ def test_a_transfer_may_take_longer_than_the_deadline(tmp_path, pattern):
 def test_a_worker_that_falls_silent_within_a_step(monkeypatch, state, is_killed):
     monkeypatch.setattr(watchdog, "time", Mock(monotonic=lambda: now))
     now = 0
-    monitor = Mock(deadline_s=60, alive={0: "worker"}, roles={0: "worker"}, last_events={})
+    monitor = Mock(deadline_s=60, alive={0: "worker"}, roles={0: "worker"}, last_events={}, snapshots={})
     monitor.session.request_stacks = lambda: monitor.snapshots.update({0: Mock(state=state)})
     warn = Mock()
     dog = watchdog.Watchdog(monitor, warn, setup_s=0, is_elastic=False)
