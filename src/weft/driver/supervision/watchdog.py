@@ -77,8 +77,9 @@ class Watchdog:
         is_overdue = awaited != workers and now - self._saving_at >= BUSY_LIMITS * limit_s
         is_warning_due = silent_s >= 2 * self._warned_s
 
-        # Collect the stacks before acting.
-        if self._asked_at == math.inf and (is_idle or is_overdue or is_warning_due):
+        # Collect the stacks before acting. Writing them is I/O, so leave a run alone that is about to count as idle.
+        is_active = now - self._active_at < limit_s / 2
+        if self._asked_at == math.inf and (is_idle or is_overdue or (is_active and is_warning_due)):
             self._asked_at = now
             monitor.snapshots = {}
             monitor.session.request_stacks()
@@ -86,8 +87,9 @@ class Watchdog:
             return
         self._asked_at = math.inf
 
-        # A process sends no heartbeats before it has started, or while native code holds the GIL.
-        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state == "R"]
+        # A process sends no heartbeats before it has started, or while native code holds the GIL to compute
+        # (state R) or to wait for a disk (state D).
+        running = [member for member, snapshot in monitor.snapshots.items() if snapshot.state in ("R", "D")]
         if any(member in running or member not in self._beats for member in awaited):
             self._active_at = now
             is_idle = False
