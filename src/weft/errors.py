@@ -49,10 +49,16 @@ class WeftError(Exception):
 
     code = 1
     already_reported = False  # True if another process of the run has already shown this error
+    bad_step: dict[str, Any] | None = None
 
     def __init__(self, message: str) -> None:
         self.message = sanitize(message)
         super().__init__(self.message)
+
+    def at_bad_step(self, step: int, *ranks: int) -> WeftError:
+        """Record that ``step`` was non-finite on ``ranks``, so that the launcher can replay it. Return this error."""
+        self.bad_step = {"step": step, "ranks": ranks}
+        return self
 
 
 class ConfigError(WeftError, ValueError):

@@ -260,7 +260,7 @@ def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> 
         MemberFailed,
         match=r"loss is nan at step \d, because parameters were already non-finite .* A gradient of step \d",
     ) as caught:
-        weft.run(Root(), "localsgd", workers=2, cluster="inprocess", steps=9)
+        weft.run(Root(), weft.Gossip(every=20), workers=2, cluster="inprocess", steps=9)
     found = re.search(r"at step (\d), because .* of step (\d) was", str(caught.value))
     assert found is not None
     assert int(found[1]) == int(found[2]) + 1

@@ -274,7 +274,7 @@ def chaos(
     verbose: Verbose = False,
     **settings: Any,
 ) -> None:
-    """Test a task's recovery from failures of processes, connections and hosts.
+    """Test a task's recovery from injected faults.
 
     Compares the run with an undisturbed twin. Exits with status 3 if the pattern's guarantee was broken, and with
     status 1 if no fault landed.

@@ -82,7 +82,7 @@ def check(config: Config) -> None:
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
-    if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.replays_bad_steps):
+    if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.skips_bad_steps):
         raise Incompatible(
             "--skip-bad-steps restarts all workers to replay a step, so it needs restarts and one of the patterns "
             "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "

@@ -291,10 +291,14 @@ class Recovery(Aspect[P_co]):
 
     #: Whether its processes can agree on a snapshot (``SafePoint.snapshot``). Otherwise it saves at fixed steps.
     takes_snapshots = False
-    #: Whether a non-finite step can be replayed and skipped. All workers must share one ``GradientAllReduce``.
-    replays_bad_steps = False
+    #: Whether a non-finite step can be skipped. All workers must share one ``GradientAllReduce``.
+    skips_bad_steps = False
     #: The faults of `weft chaos` that the launcher never sees.
     absorbed_faults: tuple[str, ...] = ()
+
+    @property
+    def replays_bad_steps(self) -> bool:
+        return self.skips_bad_steps
 
     @property
     def is_reproducible(self) -> bool:

@@ -14,7 +14,7 @@ from weft.clusters.base import MemberSpec, ProcessHandle, resolve
 from weft.comm.link import WORLD, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
-from weft.errors import ConfigError, RunFolderError
+from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
 from weft.job.task_loading import load_task, mark_private
@@ -200,8 +200,13 @@ def work(handle: ProcessHandle) -> None:
                 remembered=handle.remembered,
             ),
         )
-        with explaining_device_errors():
-            drive(resolve(role.entry)(context), saver, world, context.scoreboard, connections.spans)
+        try:
+            with explaining_device_errors():
+                drive(resolve(role.entry)(context), saver, world, context.scoreboard, connections.spans)
+        except WeftError as error:
+            if error.bad_step and pattern.recovery.replays_bad_steps and job.joins is None:
+                reporter.send("bad_step", **error.bad_step)
+            raise
 
 
 def device_of(spec: MemberSpec, job: Job) -> torch.device:

@@ -139,6 +139,18 @@ def test_skipping_is_rejected_where_steps_are_not_replayed(settings: dict[str, A
         weft.run("digits", workers=3, skip_bad_steps=1, **settings)
 
 
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("pattern", "what"), [(weft.LocalSGD(every=2), "gradient"), ("ps", "gradient"), ("ps", "loss")]
+)
+def test_patterns_that_cannot_skip_still_replay(tmp_path: Path, pattern: Any, what: str) -> None:
+    seen = Warnings(tmp_path / "marker")
+    weft.run(Faulty(what, (4,), seen.marker), pattern, run_dir=tmp_path / "run", observer=seen, **SETTINGS)
+    weft.run(Faulty(), pattern, run_dir=tmp_path / "twin", **SETTINGS)
+    assert "Step 4 was finite in its replay" in seen.text
+    assert max_abs_difference(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "twin")) == 0
+
+
 class Forgetful(Regression):
     def data(self) -> Any:
         self.scales = itertools.count(1)

@@ -54,6 +54,7 @@ class Replays:
             self.expected.clear()
         totals.logged.clear()
         self.config = config
+        self.can_skip = prepared.pattern.recovery.skips_bad_steps
         self.bad_step = 0  # the non-finite step that ends this attempt
 
     def on_event(self, event: Event) -> None:
@@ -93,7 +94,9 @@ class Replays:
             return f"replaying step {step}, which was non-finite"
         text = f"Step {step} was non-finite in its replay too."
         if len(self.skipped) >= config.skip_bad_steps:
-            self.log.emit("warning", text=f"{text} To skip it, resume with --skip-bad-steps {len(self.skipped) + 1}.")
+            if self.can_skip:
+                text += f" To skip it, resume with --skip-bad-steps {len(self.skipped) + 1}."
+            self.log.emit("warning", text=text)
             return ""
         self.skipped.append(step)
         self.counts.clear()

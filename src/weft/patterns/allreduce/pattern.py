@@ -399,7 +399,7 @@ class AllReduceRecovery(Recovery[AllReduce]):
     takes_snapshots = True
 
     @property
-    def replays_bad_steps(self) -> bool:  # type: ignore[override]
+    def skips_bad_steps(self) -> bool:  # type: ignore[override]
         return not self.pattern.combine.robust  # a robust rule discards non-finite gradients
 
     def byzantine_tolerance(self, config: Config) -> int:

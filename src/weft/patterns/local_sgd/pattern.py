@@ -330,6 +330,7 @@ class LocalSGDCosts(CostModel[LocalSGD]):
 
 class LocalSGDRecovery(Recovery[LocalSGD]):
     takes_snapshots = True
+    replays_bad_steps = True
 
     def sync_period(self, facts: Facts, config: Config) -> int:
         return (

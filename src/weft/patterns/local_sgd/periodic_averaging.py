@@ -97,6 +97,8 @@ class PeriodicAveraging(PeriodicExchange):
         self._start_period()
 
     def gradients(self, update: Update) -> Update:
+        if self.finite_check is not None:
+            self.finite_check.observe(update)
         if not self.is_local:
             update = self.warmup.gradients(update)
             self.stop = self.warmup.stop

@@ -238,7 +238,7 @@ class SplitWorkload(Workload[SplitPattern]):
 
 class SplitRecovery(Recovery[SplitPattern]):
     takes_snapshots = True
-    replays_bad_steps = True
+    skips_bad_steps = True
 
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.codec != NONE else 0

@@ -354,6 +354,8 @@ class ParameterServerRecovery(Recovery[ParameterServer]):
     def is_reproducible(self) -> bool:
         return not self.pattern.runs_ahead
 
+    replays_bad_steps = is_reproducible
+
     def elastic_options(self, workers: int) -> dict[str, Any]:
         return {"num_shares": workers}
 

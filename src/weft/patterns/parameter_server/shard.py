@@ -467,7 +467,7 @@ def check_finite(layout: ShardLayout, pushed: PushedGradient, batch: int) -> Non
         f"Worker {pushed.worker} pushed a non-finite gradient for parameter {name!r} at step {batch + 1}, although "
         "the loss was finite. The batch was not applied. Check the loss for sqrt, log, norm or division at 0, lower "
         "the learning rate, or call torch.autograd.set_detect_anomaly(True) in the task to find the operation."
-    )
+    ).at_bad_step(batch + 1, pushed.worker)
 
 
 def slice_state(state: Mapping[str, Any], start: int, stop: int) -> dict[str, Any]:

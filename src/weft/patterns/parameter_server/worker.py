@@ -201,7 +201,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     raise TaskError(
                         f"The loss is {loss} on rank {ctx.rank} at step {order.batch + 1}, so no update was made. "
                         "Lower the learning rate, set -o clip_norm=1.0, or inspect the examples of that step."
-                    )
+                    ).at_bad_step(order.batch + 1, ctx.rank)
                 computed_at = time.perf_counter()
 
                 # Push them to the servers.

@@ -6,7 +6,7 @@ import math
 
 import torch
 
-from weft.comm.link import all_gather_object
+from weft.comm.link import SoloLink, all_gather_object
 from weft.errors import TaskError
 from weft.patterns.training.flat_buffers import all_finite, local_tensors
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks
@@ -37,6 +37,7 @@ class FiniteCheck:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
+        self.is_local = not replica.ctx.pattern.recovery.skips_bad_steps  # the workers do not meet in every step
         self.masks = replica.non_finite_parameters()  # a parameter may contain infinity on purpose
         # A hook or a custom optimizer may clean the gradients or skip the step, so only its result is checked.
         optimizers = getattr(replica.optimizer, "parts", [replica.optimizer])
@@ -63,6 +64,8 @@ class FiniteCheck:
             self._record(GRADIENT)
         if self.findings:
             losses[0] = math.nan
+            if self.is_local:
+                self.verify()
 
     def verify(self) -> None:
         """Raise TaskError for the earliest finding of any rank. All ranks must call this together."""
@@ -70,15 +73,16 @@ class FiniteCheck:
         for name in set(replica.non_finite_parameters()).difference(self.masks):
             self.findings.append((replica.step, UPDATE, name, ""))
         self._read_total()  # reading the parameters has waited for the GPU
-        by_rank = all_gather_object(replica.link, min(self.findings, default=None))
+        by_rank = all_gather_object(SoloLink() if self.is_local else replica.link, min(self.findings, default=None))
         if not any(by_rank):
             return
 
         step, phase, value, _ = min(filter(None, by_rank))
-        examples = {rank: own[3] for rank, own in enumerate(by_rank) if own and own[:2] == [step, phase]}
-        replica.ctx.emit("bad_step", step=step, ranks=list(examples))
+        first_rank = replica.ctx.rank if self.is_local else 0
+        examples = {rank: own[3] for rank, own in enumerate(by_rank, first_rank) if own and own[:2] == [step, phase]}
         where = f"rank {', '.join(map(str, examples))} at step {step}"
-        raise TaskError(MESSAGES[phase].format(value=value, where=where) + "".join(examples.values()))
+        message = MESSAGES[phase].format(value=value, where=where) + "".join(examples.values())
+        raise TaskError(message).at_bad_step(step, *examples)
 
     def _read_total(self) -> None:
         if not math.isfinite(self.total):

@@ -411,10 +411,11 @@ def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
     if not replica.non_finite_parameters():
         if missing := replica.feed.missing(batch):
             ctx = replica.ctx
-            if ctx.pattern.recovery.replays_bad_steps:
-                ctx.emit("bad_step", step=replica.step + 1, ranks=[ctx.rank])
+            if ctx.pattern.recovery.skips_bad_steps:
                 missing += f"\nRank {ctx.rank} had the training examples {replica.indices.tolist()}."
-            raise DataError(f"The loss is {loss} at step {replica.step + 1}: {missing}")
+            raise DataError(f"The loss is {loss} at step {replica.step + 1}: {missing}").at_bad_step(
+                replica.step + 1, ctx.rank
+            )
 
 
 def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | None:
