@@ -114,7 +114,7 @@ class Hanging(Regression):
 def test_a_hang_is_reported_before_the_nccl_watchdog_aborts(tmp_path):
     with pytest.raises(WeftError, match=r"(?i)(worker|rank) 1") as caught:
         weft.run(Hanging(), run_dir=tmp_path / "run", restarts=0, deadline_s=3, **RUN)
-    assert "Timed out after 3 s" in str(caught.value)
+    assert "DeadlineExceeded" in str(caught.value)
     assert "SIGABRT" not in str(caught.value)
 
 

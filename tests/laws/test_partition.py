@@ -210,7 +210,7 @@ def test_short_partition_drops_no_process(tmp_path: Path, expected: dict[str, to
 def test_partitioned_unreplicated_server_is_named_and_the_run_resumes(
     tmp_path: Path, expected: dict[str, torch.Tensor]
 ) -> None:
-    with start_run(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
+    with start_run(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0, restarts=0) as run:
         run.cut([3], [0, 1, 2])
         _, error = run.process.communicate(timeout=WAIT_S)
         for words in ("Server [23] failed", "no heartbeat", "weft resume"):  # each side reports the other

@@ -469,7 +469,7 @@ SETTING_CASES = [
     allreduce({"tolerance": 0.0}, becomes(has_event("finished"), False), check_equivalence=2),
     allreduce({"faults": FAILS_ONCE}, becomes(has_failed)),
     allreduce({"restarts": 1}, becomes(has_failed, False), faults=FAILS_ONCE),
-    allreduce({"deadline_s": 0.1}, becomes(has_failed), faults=[delay(rank=1, seconds=1.0, step=6)], link="tcp", **PROCESSES),
+    allreduce({"deadline_s": 0.1}, becomes(has_failed), faults=[delay(rank=1, seconds=6.0, step=6)], link="tcp", restarts=0, **PROCESSES),
     allreduce({"device": "cuda"}, becomes(in_forward("device"), {"cuda"}), device="cpu", **PROCESSES),
 ]
 

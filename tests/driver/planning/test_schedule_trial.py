@@ -419,7 +419,7 @@ def test_a_resume_goes_by_what_is_left(tmp_path: Path, monkeypatch: pytest.Monke
 class Raises(Blocks):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         self.calls = getattr(self, "calls", 0) + 1
-        if self.calls > 80:  # not in the preflight, and before a trial ends
+        if self.calls > 200:  # not in the preflight, and before a trial ends
             raise RuntimeError("enough of this")
         return super().loss(model, batch)
 

@@ -77,7 +77,9 @@ class SelfTest(Task):
         return TensorDataset(x, y), TensorDataset(x, y)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        return F.mse_loss(model(batch[0]), batch[1])
+        output = model(batch[0])
+        announce(output.device)  # the last pipeline stage may have no block
+        return F.mse_loss(output, batch[1])
 
     def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
         # A fused kernel needs each gradient in the memory layout of its parameter.
