@@ -19,7 +19,7 @@ from weft.clusters import local
 from weft.driver.request import GRAIN_BYTES
 from weft.testing.hosts import why_not
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.tiers", "tests.support.s3"]
 
 #: Modules that test files import, and so does every worker whose task is defined in a test file.
 IMPORTS = (

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from weft.cost import LinkSpeed
+from weft.utils.urls import is_url
 
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -83,7 +84,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     save_every: int | None = None  # None: automatic (see job/saving.py); 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
-    checkpoint_copy: str = ""  # the absolute path of a folder for a second copy of the checkpoints
+    checkpoint_copy: str = ""  # the absolute path or the URL of a second copy of the checkpoints
     keep_best: str = ""  # a validation metric
     stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
     # None restarts after an infrastructure fault, as long as the run makes progress (see failure_policy.decide).
@@ -108,6 +109,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     grain_bytes: int = 0
     # Whether sharded parameters are gathered in bfloat16 under autocast. A run that started without it keeps float32.
     gathers_bf16: bool = False
+
+    @property
+    def copy_folder(self) -> str:
+        return "" if is_url(self.checkpoint_copy) else self.checkpoint_copy
 
     def without_pickle(self) -> Config:
         """Return a copy without the pickled task.

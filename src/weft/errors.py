@@ -112,6 +112,18 @@ class RunFolderError(WeftError):
     code = 2
 
 
+class BucketError(WeftError):
+    """Raised when an object store refuses a request."""
+
+    code = 2
+
+
+class BucketUnavailable(BucketError):
+    """Raised when an object store cannot be reached or fails, so that a later attempt may succeed."""
+
+    code = 1
+
+
 class CheckpointError(WeftError):
     code = 2
 

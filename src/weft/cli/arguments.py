@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -77,7 +76,12 @@ ScriptArguments = Annotated[
     list[str] | None, typer.Argument(metavar="[-- ARGS...]", help="The arguments of a script.", show_default=False)
 ]
 Env = Annotated[list[str] | None, typer.Option(metavar="NAME", help=SETTINGS["env"].help)]
-RunDir = Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")]
+RunDir = Annotated[
+    str | None,
+    typer.Option(
+        metavar="PATH|URL", help="The run folder, or a URL such as s3://bucket/run. [default: a new folder in runs/]"
+    ),
+]
 Cluster = Annotated[
     str,
     typer.Option(
@@ -91,7 +95,7 @@ Json = Annotated[
     bool,
     typer.Option("--json", help="Print the result or error as one JSON object on the last line of stdout."),
 ]
-RunArgument = Annotated[Path, typer.Argument(help="The run folder.")]
+RunArgument = Annotated[str, typer.Argument(help="The run's folder or URL.")]
 
 
 def _show_debug_log(context: typer.Context, verbose: bool) -> None:

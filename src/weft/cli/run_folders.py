@@ -13,7 +13,7 @@ from weft.cli.arguments import (
     RunArgument,
 )
 from weft.cli.console import echo, print_json
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import EVENTS, RunFolder
 
 
 def diff(
@@ -119,8 +119,8 @@ def trace(
     from weft.report.trace import merge
     from weft.storage.run_folder import SPANS, TRACE
 
-    folder = RunFolder.open(run_dir)
-    echo(merge(folder.path / SPANS, out or folder.path / TRACE, read_events(folder.events)))
+    folder = RunFolder.open(run_dir, EVENTS, SPANS)
+    echo(merge(folder.path / SPANS, out or folder.outputs / TRACE, read_events(folder.events)))
 
 
 def ckpt_list(run_dir: RunArgument) -> None:
@@ -128,7 +128,7 @@ def ckpt_list(run_dir: RunArgument) -> None:
 
     Shows their validation metrics and marks the best one.
     """
-    folder = RunFolder.open(run_dir)
+    folder = RunFolder.open(run_dir, EVENTS)
     from weft.finished_run.checkpoint_list import describe_checkpoints
 
     echo("\n".join(describe_checkpoints(folder)) or "no checkpoints yet")
@@ -141,7 +141,7 @@ def ckpt_verify(run_dir: RunArgument) -> None:
     """
     from weft.resilience import checkpoint
 
-    paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).checkpoints)
+    paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).stored_checkpoints)
     bad = 0
     for path in paths:
         problems = checkpoint.verify(path)

@@ -40,7 +40,7 @@ class TrainingCommand(TyperCommand):
         return super().parse_args(ctx, [with_default_steps(args, place) for place in range(len(args))])
 
 
-def _training_command(act: Callable[[Config, Session, Terminal, Path | None], None]) -> Callable[..., None]:
+def _training_command(act: Callable[[Config, Session, Terminal, str | None], None]) -> Callable[..., None]:
     """Wrap ``act`` in a command that accepts all run settings."""
 
     @takes_settings()
@@ -72,14 +72,14 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
     return command
 
 
-def _run(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
+def _run(config: Config, session: Session, terminal: Terminal, run_dir: str | None) -> None:
     """Train a task and print the result."""
     from weft import driver
 
     terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))
 
 
-def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
+def _explain(config: Config, session: Session, terminal: Terminal, run_dir: str | None) -> None:
     """Print the plan of a run without training.
 
     The plan shows the role of each process, the bytes sent per step and link, and the memory per worker.

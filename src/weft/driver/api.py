@@ -111,7 +111,7 @@ def run(
         save_every: Steps between checkpoints. None or "auto" adapts to the cost of saving, and 0 saves only at the end.
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
         keep: The number of checkpoints to keep.
-        checkpoint_copy: A folder for a verified second copy of the checkpoints, from which the run can be resumed.
+        checkpoint_copy: A folder or URL for a second copy of the checkpoints, from which the run can be resumed.
         keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
         restarts: The maximum number of restarts after any failure. None restarts only after infrastructure
@@ -132,7 +132,7 @@ def run(
         insecure: Allow unencrypted, unauthenticated traffic between hosts.
         check_equivalence: First compare this many steps with a single process. True means 3.
         tolerance: The largest relative difference that the check accepts. None derives it from the task's precision.
-        run_dir: The run folder. Defaults to a new folder in runs/.
+        run_dir: The run folder, or a URL such as "s3://bucket/run". Defaults to a new folder in runs/.
         faults: Faults from ``weft.testing`` to inject.
         observer: A ``weft.Observer`` that receives every event. Without one, warnings are issued as Python warnings.
         quiet: Hide the progress display, which otherwise appears in notebooks and when stderr is a terminal.
@@ -218,7 +218,7 @@ def resume(
     not described here.
 
     Args:
-        run_dir: The run folder.
+        run_dir: The run's folder or URL.
         task: The task instance. Required if the run was started with an instance, because only task names are saved.
         pattern: A pattern to switch to.
         pattern_options: Options for ``pattern``. If the pattern stays the same, options not listed keep their values.

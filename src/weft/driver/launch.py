@@ -29,7 +29,7 @@ from weft.driver import equivalence_check
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.planning.prepare import prepare
-from weft.driver.restarted_jobs import command_of, find_run_folder
+from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
 from weft.driver.supervision.run_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
@@ -38,6 +38,7 @@ from weft.job import validation
 from weft.job.result import RunResult
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported
+from weft.storage.bucket_run import connected, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 
@@ -62,27 +63,35 @@ def start(
 ) -> RunResult:
     """Start a new run and return its result.
 
-    If torchrun or a scheduler restarted this job, the run that the job had already started is resumed instead.
+    If torchrun or a scheduler restarted this job, the run that the job had already started is resumed instead. So is
+    a run in a bucket that the same command started.
     """
     launch = this_launch()
     request = fingerprint("run", config, str(run_dir or ""))
 
     def lead(interrupts: Interrupts) -> RunResult:
-        now, command = msgspec.structs.replace(launch, agents=session.agents), command_of(request, config)
-        path, origin = find_run_folder(config, run_dir, new_name(config, session.launch), now, command)
-        if origin is not None:
-            origin = msgspec.structs.replace(origin, begun_by=now)
-            return continue_restarted_job(RunFolder.open(path), origin, config, session, observer, interrupts)
-        environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
-        origin = Origin(begun_by=now, command=command, surroundings=environment)
-        folder = RunFolder.create(path)
-        with folder.locked():
-            try:
-                with interrupts:
-                    return train(config, folder, session, observer, interrupts, origin)
-            except BaseException:
-                folder.remove_if_unused()
-                raise
+        now = msgspec.structs.replace(launch, agents=session.agents)
+        command = command_of(request, config)
+        name = new_name(config, session.launch)
+        if urls_of(run_dir, config):
+            folder, command = find_bucket_run(config, run_dir, name, command)
+        else:
+            path, origin = find_run_folder(config, run_dir, name, now, command)
+            folder = RunFolder.open(path) if origin else RunFolder.create(path)
+        with connected(folder, config):
+            if RunFolder.holds_run(folder.path):
+                check_same_command(folder, command)
+                origin = msgspec.structs.replace(folder.origin(), begun_by=now)
+                return continue_restarted_job(folder, origin, config, session, observer, interrupts)
+            environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
+            origin = Origin(begun_by=now, command=command, surroundings=environment)
+            with folder.locked():
+                try:
+                    with interrupts:
+                        return train(config, folder, session, observer, interrupts, origin)
+                except BaseException:
+                    folder.remove_if_unused()
+                    raise
 
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
@@ -92,16 +101,21 @@ def continue_restarted_job(
 ) -> RunResult:
     """Resume the run that this job started before it was restarted, or return its result if it has finished."""
     if (found := folder.result()) is not None:
+        if folder.claims:
+            found["run_dir"] = str(folder.claims[0].url)
         result = RunResult.from_json(found)
         figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
         text = (
-            f"The run in {str(folder.path)!r} had already finished when its job was restarted. Its result was: "
+            f"The run in {str(folder.location)!r} had already finished when its job was restarted. Its result was: "
             f"{figures}."
         )
         observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
         return result
     before = folder.config()
+    requested = config
     config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[])
+    if folder.claims:
+        config = msgspec.structs.replace(config, **{name: getattr(requested, name) for name in MACHINES})
     if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
@@ -119,6 +133,8 @@ def resume_with(
     brings_task: bool,
 ) -> RunResult:
     """Resume the run in ``folder`` at the user's request. ``brings_task`` is True if a task instance was passed."""
+    if folder.url:
+        validation.check_copyable(config)
     origin = folder.origin()
     environment = origin.surroundings
     if brings_task:  # the instance resolves paths against this working directory
@@ -127,9 +143,11 @@ def resume_with(
     def lead(interrupts: Interrupts) -> RunResult:
         by = msgspec.structs.replace(launch, agents=session.agents)
         known = msgspec.structs.replace(origin, resumed_by=by)
-        return continue_run(config, folder, session, observer, interrupts, known, environment, notes)
+        local = working_folder(folder.location) if urls_of(folder.location, config) else folder
+        with connected(local, config):
+            return continue_run(config, local, session, observer, interrupts, known, environment, notes)
 
-    request = fingerprint("resume", config, str(folder.path))
+    request = fingerprint("resume", config, str(folder.location))
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
@@ -145,8 +163,8 @@ def finished_result(folder: RunFolder, launch: Launch) -> RunResult | None:
     if resumed_by is not None and launch.is_restart_of(resumed_by, finished=True):
         return RunResult.from_json(result)
     raise RunFolderError(
-        f"The run in {str(folder.path)!r} has finished (step {result['steps']}), so there is nothing to resume. Start "
-        "a new run."
+        f"The run in {str(folder.location)!r} has finished (step {result['steps']}), so there is nothing to resume. "
+        "Start a new run."
     )
 
 
@@ -161,7 +179,7 @@ def continue_run(
     notes: Sequence[str] = (),
 ) -> RunResult:
     """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``."""
-    if environment.folder not in ("", here()):
+    if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.restore_environment(environment)]
     with folder.locked(), interrupts:
@@ -219,7 +237,7 @@ def train(
         notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
     origin = msgspec.structs.replace(origin, sources=digests)
     with exported(config, folder, observer) as observers:
-        if config.checkpoint_copy:
+        if config.copy_folder:
             check_copy(config, folder, resumes)
         found = find_checkpoint(session.local, folder, config, observers) if resumes else None
         prepared = prepare(config, session, observers, folder, found, notes)

@@ -16,6 +16,7 @@ from weft.events import Event
 from weft.patterns import registry
 from weft.patterns.base import Pattern, dropped_state
 from weft.report.exporters import Observer
+from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 
@@ -43,7 +44,7 @@ def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> New
 
 
 def checkpoint_roots(folder: RunFolder, config: Config) -> list[Path]:
-    return [folder.checkpoints, *([Path(config.checkpoint_copy) / CHECKPOINTS] if config.checkpoint_copy else [])]
+    return [folder.checkpoints, *([Path(config.copy_folder) / CHECKPOINTS] if config.copy_folder else [])]
 
 
 def skipped_warning(reason: str) -> str:
@@ -52,15 +53,16 @@ def skipped_warning(reason: str) -> str:
 
 def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
     """Return the latest intact checkpoint in the run or its copy, or None. Damaged ones are skipped with a warning."""
+    skipped = [why for claim in folder.claims for why in download_checkpoints(claim, folder.checkpoints)]
     payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)]}
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")
-    skipped = reply.pop("skipped")
+    skipped = list(dict.fromkeys(skipped + reply.pop("skipped")))
     for reason in skipped:
         observer.on_event(Event(kind="warning", role="driver", values={"text": skipped_warning(reason)}))
     if "path" in reply:
         return msgspec.convert(reply, NewestCheckpoint, strict=False)
     if skipped:
-        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
+        raise CheckpointError(f"{str(folder.location)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return None
 
 

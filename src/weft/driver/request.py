@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,6 +20,7 @@ from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
+from weft.storage.bucket import absolute
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -106,7 +107,7 @@ def saving_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         result["save_every"] = int(every)
     copy = settings.get("checkpoint_copy")
     if copy:
-        result["checkpoint_copy"] = str(Path(copy).expanduser().absolute())
+        result["checkpoint_copy"] = absolute(os.path.expanduser(copy))
     return result
 
 

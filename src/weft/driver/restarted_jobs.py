@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
+import pickle
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from weft.config import Config
-from weft.storage.run_folder import RunFolder
+from weft.job import validation
+from weft.storage.bucket_run import urls_of, working_folder
+from weft.storage.run_folder import CONFIG, RunFolder
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
 #: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
+#: Settings that may change when a run in a bucket continues on other machines.
+MACHINES = ("cluster", "hosts", "key", "env")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
@@ -56,6 +62,29 @@ def find_run_folder(
     raise AssertionError("unreachable: _by_name never ends")
 
 
+def find_bucket_run(
+    config: Config, run_dir: str | Path | None, name: str, command: Mapping[str, str]
+) -> tuple[RunFolder, dict[str, str]]:
+    """Return the local folder and the command of a run in a bucket. Raise RunFolderError if another run is there."""
+    validation.check_copyable(config)
+    command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
+    if config.task.pickled:  # by this very process
+        attributes = vars(pickle.loads(config.task.pickled)).items()
+        plain = [(key, value) for key, value in attributes if isinstance(value, int | float | str)]
+        command["task attributes"] = hashlib.sha256(repr(plain).encode()).hexdigest()[:8]
+
+    for url in urls_of(run_dir, config):
+        if CONFIG in url.entries():  # before the claim, which would outdate another machine's local folder
+            check_same_command(RunFolder.open(str(url)), command)
+    return working_folder(run_dir or RUNS / name), command
+
+
+def check_same_command(folder: RunFolder, command: Mapping[str, str]) -> None:
+    changed = _changes(folder.origin(), command)
+    if changed:
+        raise RunFolder.occupied_error(folder.location, f"started by another command ({changed})")
+
+
 def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
     """Yield an endless sequence of candidate run folders: runs/NAME, runs/NAME-2, and so on.
 
@@ -78,9 +107,13 @@ def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping
     before = origin.begun_by
     if before is None or not now.is_restart_of(before, finished=RunFolder(path).result() is not None):
         return ""
-    changed = [
+    changed = _changes(origin, command)
+    return f"started by another command of this job ({changed})" if changed else None
+
+
+def _changes(origin: Origin, command: Mapping[str, str]) -> str:
+    return "; ".join(
         f"{name} {origin.command.get(name, 'nothing')}, here {command.get(name, 'nothing')}"
         for name in sorted(origin.command or command)  # a run of an earlier version lacks the newer settings
         if origin.command.get(name) != command.get(name)
-    ]
-    return f"started by another command of this job ({'; '.join(changed)})" if changed else None
+    )

@@ -10,6 +10,7 @@ from weft.job.trained_model import best_of
 from weft.report.formatting import format_metric
 from weft.report.summary import Summary
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint_folder import is_frozen
 from weft.resilience.scoreboard import Scores, none_to_nan
 from weft.storage.run_folder import RunFolder
 
@@ -27,7 +28,7 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         elif event.kind == "ended_early":
             end = f"ended early at step {event.step}: {event.values['reason']}"
     evaluated = dict(summary.evals)
-    for path in checkpoint.list_checkpoints(folder.checkpoints):
+    for path in checkpoint.list_checkpoints(folder.stored_checkpoints):
         try:
             manifest = checkpoint.read_manifest(path)
         except CheckpointError as error:
@@ -35,7 +36,7 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
             continue
         step, scores = manifest.step, Scores.saved_in(manifest.meta)
         metrics = none_to_nan(scores.metrics) if scores.step == step else evaluated.get(step, {})
-        size = sum(f.stat().st_size for f in path.iterdir())
+        size = sum(part.bytes for part in manifest.parts if not is_frozen(part.file))
         figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())
         mark = f"  (best {best.metric})" if best is not None and best.step == step else ""
         yield f"{path}  step {step}  {manifest.world} workers  {size / 1e6:.2f} MB{figures}{mark}"

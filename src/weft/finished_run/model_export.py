@@ -82,7 +82,7 @@ def export(
     if best and step is not None:
         raise ConfigError(f"best=True and step={step} both select the checkpoint to export. Use only one of them.")
     folder = RunFolder.open(run_dir)
-    path = Path(output) if output is not None else folder.path / FORMATS[to]
+    path = Path(output) if output is not None else folder.outputs / FORMATS[to]
     check_output(path, is_folder=to == "huggingface", force=force)
     check_model_complete(folder)
     found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from weft.config import TaskRef
 from weft.report.summary import RESULT_KEYS
 from weft.resilience.scoreboard import none_to_nan
+from weft.storage.bucket import absolute
 from weft.storage.run_folder import RunFolder
 from weft.task import Task
 
@@ -100,7 +100,7 @@ class RunResult:
 
         The task is not a dataclass field, so that it is never saved or sent to other hosts.
         """
-        vars(self)["_source"] = (Path(self.run_dir).absolute(), task)
+        vars(self)["_source"] = (absolute(self.run_dir), task)
         return self
 
     def as_json(self) -> dict[str, Any]:

@@ -58,8 +58,8 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
                 raise RunFolderError(
-                    f"The run in {str(folder.path)!r} was started with a task instance, which is not saved. Pass the "
-                    "task again with result.model(task=...)."
+                    f"The run in {str(folder.location)!r} was started with a task instance, which is not saved. "
+                    "Pass the task again with result.model(task=...)."
                 )
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
@@ -78,7 +78,7 @@ def best_of(folder: RunFolder) -> Best | None:
 
     The record is read from the latest checkpoint whose manifest is intact.
     """
-    for path in reversed(checkpoint.list_checkpoints(folder.checkpoints)):
+    for path in reversed(checkpoint.list_checkpoints(folder.stored_checkpoints)):
         with contextlib.suppress(CheckpointError):
             return Scores.saved_in(checkpoint.read_manifest(path).meta).best
     return None
@@ -91,7 +91,7 @@ def best_step(folder: RunFolder) -> int:
     metric = folder.config().keep_best
     why = f"no evaluation has produced a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
     raise CheckpointError(
-        f"The run {str(folder.path)!r} has no best checkpoint, because {why}. Omit --best (best=True in Python) to "
+        f"The run {str(folder.location)!r} has no best checkpoint, because {why}. Omit --best (best=True in Python) to "
         "use the latest checkpoint."
     )
 
@@ -100,7 +100,7 @@ def check_model_complete(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
     if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
-        raise Incompatible(f"The run {str(folder.path)!r} does not produce a complete model: {why}.")
+        raise Incompatible(f"The run {str(folder.location)!r} does not produce a complete model: {why}.")
 
 
 def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
@@ -109,23 +109,23 @@ def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, li
     Returns the checkpoint, and the reason for each damaged checkpoint that was skipped. The tensors of the model and
     the optimizer stay on disk, as ``StoredTensor`` objects.
     """
-    paths = checkpoint.list_checkpoints(folder.checkpoints)
+    paths = checkpoint.list_checkpoints(folder.stored_checkpoints)
     if not paths:
         when = "every --save-every steps, when it is stopped, and at the end"
         if folder.config().cluster == SCRIPT:
             when = "when its script calls run.save()"
-        raise CheckpointError(f"The run {str(folder.path)!r} has no checkpoint yet. It saves one {when}.")
+        raise CheckpointError(f"The run {str(folder.location)!r} has no checkpoint yet. It saves one {when}.")
     if step is not None:
         steps = {checkpoint.step_of(path): path for path in paths}  # if a step has two checkpoints, the later one wins
         if step not in steps:
             have = ", ".join(map(str, steps))
             raise CheckpointError(
-                f"The run {str(folder.path)!r} has no checkpoint for step {step}. Available steps: {have}."
+                f"The run {str(folder.location)!r} has no checkpoint for step {step}. Available steps: {have}."
             )
         return checkpoint.load(steps[step], only=(COMMON_PART,), lazy=LAZY), []
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,), lazy=LAZY)
+    found, skipped = checkpoint.newest_good(folder.stored_checkpoints, only=(COMMON_PART,), lazy=LAZY)
     if found is None:
-        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
+        raise CheckpointError(f"{str(folder.location)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return found, skipped
 
 

@@ -88,11 +88,8 @@ def check(config: Config) -> None:
             "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "
             "--skip-bad-steps 0."
         )
-    if config.checkpoint_copy and getattr(pattern, "privacy", None):
-        raise Incompatible(
-            "--checkpoint-copy is not supported under differential privacy, because a run resumed from the copy would "
-            "not know how much of the budget has been spent since. Remove the option."
-        )
+    if config.checkpoint_copy:
+        check_copyable(config)
     if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):
         asked = f"steps={config.steps}" if config.steps is not None else f"epochs={config.epochs}"
         raise ConfigError(
@@ -302,3 +299,11 @@ def _patterns_with(capability: str) -> str:
 def _at_least(name: str, value: int, minimum: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
         raise ConfigError(f"{name}={value} is invalid. Use an integer of {minimum} or more.")
+
+
+def check_copyable(config: Config) -> None:
+    if getattr(registry.build(config.pattern, config.pattern_options), "privacy", None):
+        raise Incompatible(
+            "--checkpoint-copy and --run-dir URL are not supported under differential privacy, because a run resumed "
+            "from the copy would not know how much of the budget has been spent since. Use only a local run folder."
+        )

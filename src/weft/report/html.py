@@ -29,7 +29,7 @@ from weft.report.redaction import Redaction
 from weft.report.templating import now, render_template
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
-from weft.storage.run_folder import PLAN, REPORT, RunFolder
+from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
 
@@ -48,8 +48,8 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
 
     Raise RunFolderError if ``run_dir`` holds no run or the report cannot be written.
     """
-    folder = RunFolder.open(run_dir)
-    target = out or folder.path / REPORT
+    folder = RunFolder.open(run_dir, EVENTS)
+    target = out or folder.outputs / REPORT
     page = render(folder)
     try:
         write_atomically(target, page.encode())
@@ -121,7 +121,7 @@ class RunPage:
         h = self.history
         progress = self._progress
         own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
-        resume_hint = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
+        resume_hint = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.location)}"
         match self.outcome:
             case "finished":
                 if why := self.result.get("ended_early"):

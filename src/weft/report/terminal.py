@@ -46,6 +46,7 @@ from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBa
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
+from weft.utils.urls import is_url
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -549,7 +550,7 @@ def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
     This is `weft resume` for an unfinished run, `weft export` if a best checkpoint was kept, and `weft report`
     otherwise.
     """
-    run = Path(result["run_dir"])
+    run = result["run_dir"] if is_url(result["run_dir"]) else Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)
     return weft_command("export", run, "--best") if result.get("best_step") else weft_command("report", run)

@@ -7,15 +7,26 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from weft.errors import CheckpointError
 from weft.machine.linux import drop_cached_pages
-from weft.resilience.checkpoint_files import PartReader, Staging, folder_store
-from weft.resilience.checkpoint_folder import Manifest, Part, Saved, begin, damaged, publish, read_encoded_manifest
+from weft.resilience.checkpoint_files import THREADS, PartReader, Staging, folder_store
+from weft.resilience.checkpoint_folder import (
+    Manifest,
+    Part,
+    Saved,
+    begin,
+    complete_manifest,
+    damaged,
+    publish,
+)
 from weft.resilience.disk import writing
+from weft.storage.bucket import Location
+from weft.utils.background import in_parallel
 
 _LOCKS: dict[Path, threading.Lock] = {}  # by root, because ``begin`` removes the other staging folders of this process
 
@@ -35,9 +46,9 @@ def publish_copy(
             raise
 
 
-def copy_checkpoint(path: Path, root: Path, keep: int, spare: Collection[int]) -> Saved:
+def copy_checkpoint(path: Location, root: Path, keep: int, spare: Collection[int]) -> Saved:
     """Copy a checkpoint to ``root``, and publish the copy only after reading it back and verifying its checksums."""
-    manifest = read_encoded_manifest(path)
+    manifest = complete_manifest(path)
 
     def copy(staging: Staging, part: Part) -> Part:
         if staging.has(part):
@@ -50,7 +61,9 @@ def copy_checkpoint(path: Path, root: Path, keep: int, spare: Collection[int]) -
             raise damaged(root / path.name, *problems)
         return part
 
-    return publish_copy(manifest, lambda staging: [copy(staging, part) for part in manifest.parts], root, keep, spare)
+    return publish_copy(
+        manifest, lambda staging: in_parallel(partial(copy, staging), manifest.parts, THREADS), root, keep, spare
+    )
 
 
 def is_disk_error(error: CheckpointError) -> bool:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -15,7 +15,8 @@ from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint_folder import Manifest, Part, damaged, path_of, read_encoded_manifest, wrong_files
 from weft.resilience.disk import writing
 from weft.storage.bounded_json import decode_json
-from weft.storage.stores import Buffer, FileStore, Store
+from weft.storage.bucket import PART_BYTES, BucketPath, Location
+from weft.storage.stores import Buffer, FileStore, RemoteStore, Store
 
 PIECE_BYTES = 4 << 20  # each checksum of format 2 covers this much of one tensor
 THREADS = 8  # for files that are verified or copied at the same time
@@ -24,14 +25,16 @@ THREADS = 8  # for files that are verified or copied at the same time
 Pieces = Iterable[tuple[str | None, Buffer]]
 
 
-def folder_store(checkpoint: Path) -> FileStore:
+def folder_store(checkpoint: Location) -> Store:
+    if isinstance(checkpoint, BucketPath):
+        return RemoteStore(lambda name, *span: path_of(checkpoint, name).read_bytes(*span), PART_BYTES)
     return FileStore(lambda name: path_of(checkpoint, name))
 
 
 class PartReader:
     """Reads one file of the checkpoint at ``path`` from ``store``. Damage raises DamagedCheckpoint."""
 
-    def __init__(self, store: Store, part: Part, path: Path) -> None:
+    def __init__(self, store: Store, part: Part, path: Location) -> None:
         self.store = store
         self.part = part
         self.path = path
@@ -129,7 +132,7 @@ class PartReader:
         return damaged(self.path, problem)
 
 
-def problems_of(path: Path, manifest: Manifest) -> list[str]:
+def problems_of(path: Location, manifest: Manifest) -> list[str]:
     """Verify all files of the checkpoint at ``path``, and return what is wrong with them."""
     problems = wrong_files(path, manifest)
     if problems:
@@ -139,13 +142,27 @@ def problems_of(path: Path, manifest: Manifest) -> list[str]:
         return [problem for found in pool.map(PartReader.problems, readers) for problem in found]
 
 
-def verified_manifest(path: Path) -> Manifest:
+def verified_manifest(path: Location) -> Manifest:
     """Return a checkpoint's manifest after verifying all its files. Raise CheckpointError if it is damaged."""
     manifest = read_encoded_manifest(path)
     problems = problems_of(path, manifest)
     if problems:
         raise damaged(path, *problems)
     return manifest
+
+
+def write_checksummed(part: Part, pieces: Pieces, put: Callable[[Iterable[Buffer]], None]) -> Part:
+    """Pass a file's content to ``put``, and return its entry with the checksums."""
+    crc32: dict[str, list[int]] = {}
+
+    def checksummed() -> Iterator[Buffer]:
+        for name, piece in pieces:
+            if name is not None:
+                crc32.setdefault(name, []).append(zlib.crc32(piece))
+            yield piece
+
+    put(checksummed())
+    return msgspec.structs.replace(part, crc32=crc32)
 
 
 class Destination(Protocol):
@@ -179,18 +196,9 @@ class Staging:
         return True
 
     def add(self, part: Part, pieces: Pieces) -> Part:
-        crc32: dict[str, list[int]] = {}
-
-        def checksummed() -> Iterator[Buffer]:
-            for name, piece in pieces:
-                if name is not None:
-                    crc32.setdefault(name, []).append(zlib.crc32(piece))
-                yield piece
-
         with writing(self.path / part.file, part.bytes):
-            FileStore(self.path.joinpath).put(part.file, checksummed(), durable=True)
-        return msgspec.structs.replace(part, crc32=crc32)
+            return write_checksummed(part, pieces, partial(FileStore(self.path.joinpath).put, part.file, durable=True))
 
-    def copy(self, part: Part, source: Store, shown: Path) -> Part:
+    def copy(self, part: Part, source: Store, shown: Location) -> Part:
         """Add a file from ``source``, unless it is stored already. Errors call the source ``shown``."""
         return part if self.has(part) else self.add(part, PartReader(source, part, shown).pieces())

@@ -15,20 +15,23 @@ import zlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import psutil
 
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience.disk import writing
+from weft.resilience.scoreboard import SCORES
 from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.storage.bucket import BucketPath, Location
 from weft.utils.shell_commands import weft_command
 
 VERSION = 2  # format 1 has no slices and no frozen files, and one checksum per tensor
 MANIFEST = "manifest.json"
 FROZEN = "frozen"  # the folder beside the checkpoints with the files that they share, and the prefix of those files
+L = TypeVar("L", Path, BucketPath, Location)
 
 
 class Region(msgspec.Struct, frozen=True, array_like=True):
@@ -71,8 +74,10 @@ def is_frozen(file: str) -> bool:
     return file.startswith(f"{FROZEN}-")
 
 
-def path_of(checkpoint: Path, file: str) -> Path:
+def path_of(checkpoint: L, file: str) -> L:
     """Return the path of a checkpoint's file. A new frozen file stays in the staging folder until the commit."""
+    if isinstance(checkpoint, BucketPath):
+        return (checkpoint.parent / FROZEN if is_frozen(file) else checkpoint) / file
     if is_frozen(file) and not os.path.exists(checkpoint / file):
         shared = checkpoint.parent / FROZEN / file
         return shared if os.path.exists(shared) else checkpoint.resolve().parent / FROZEN / file  # for a link or "."
@@ -86,6 +91,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     world: int
     meta: Any
     parts: list[Part]
+
+    @property
+    def bytes(self) -> int:
+        return sum(part.bytes for part in self.parts)
+
+    @property
+    def best_step(self) -> int:
+        """The step of the checkpoint that --keep-best keeps, or 0."""
+        best = self.meta.get(SCORES, {}).get("best")
+        return int(best["step"]) if best else 0
 
 
 @dataclass(frozen=True)
@@ -130,10 +145,10 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     """
     start = time.perf_counter()
     step, parts = manifest.step, manifest.parts
-    data = _seal(msgspec.json.encode(manifest)[1:])
+    data = encode_manifest(manifest)
     if is_too_deep(data):
         raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
-    root, path = staging.parent, _free_name(staging.parent, step)
+    root, path = staging.parent, free_name(staging.parent, step)
     with writing(path, len(data)):
         for part in parts:
             if is_frozen(part.file):
@@ -154,18 +169,22 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
         os.rename(staging, path)
         fsync_directory(root)
     with writing(root):
-        _prune(root, path, keep, spare)
+        prune(root, path, keep, spare)
         _prune_frozen(root)
     return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start)
 
 
-def _free_name(root: Path, step: int) -> Path:
+def encode_manifest(manifest: Manifest) -> bytes:
+    return _seal(msgspec.json.encode(manifest)[1:])
+
+
+def free_name(root: L, step: int, lowest: int = 1) -> L:
     """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
-    times = max((times for found, times, _ in _named(root) if found == step), default=0)
+    times = max([lowest - 1, *(times for found, times, _ in _named(root) if found == step)])
     return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
 
 
-def _prune(root: Path, newest: Path, keep: int, spare: Collection[int]) -> None:
+def prune(root: Location, newest: Location, keep: int, spare: Collection[int]) -> None:
     own = _number(newest)[0]
     kept = {own}
     for path in reversed(list_checkpoints(root)):
@@ -192,28 +211,30 @@ def _prune_frozen(root: Path) -> None:
         (root / FROZEN / name).unlink(missing_ok=True)
 
 
-def _remove(path: Path) -> None:
+def _remove(path: Location) -> None:
     """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
 
     ``begin`` removes any leftovers.
     """
+    if isinstance(path, BucketPath):
+        return (path / MANIFEST).unlink()
     aside = path.with_name(f".removing-{path.name}-{secrets.token_hex(4)}")
     with contextlib.suppress(FileNotFoundError):  # a worker and the launcher may prune at the same time
         os.rename(path, aside)
     shutil.rmtree(aside, ignore_errors=True)
 
 
-def list_checkpoints(root: Path) -> list[Path]:
+def list_checkpoints(root: L) -> list[L]:
     """Return the committed checkpoints under ``root``, oldest first, without verifying them."""
-    return [path for _, _, path in sorted(_named(root))]
+    return [path for _, _, path in sorted(_named(root)) if isinstance(path, Path) or MANIFEST in path.entries()]
 
 
-def step_of(path: Path) -> int:
+def step_of(path: Location) -> int:
     """Return the step in a checkpoint's name."""
     return _number(path)[0]
 
 
-def read_encoded_manifest(path: Path) -> Manifest:
+def read_encoded_manifest(path: Location) -> Manifest:
     """Read and verify a manifest, without decoding its ``meta``. Raise CheckpointError if that fails."""
     try:
         data = (path / MANIFEST).read_bytes()
@@ -237,16 +258,20 @@ def read_encoded_manifest(path: Path) -> Manifest:
         raise damaged(path, f"{MANIFEST} cannot be read ({error})") from error
 
 
-def wrong_files(path: Path, manifest: Manifest) -> list[str]:
+def wrong_files(path: Location, manifest: Manifest) -> list[str]:
     """List the files that are missing, unexpected or of the wrong size."""
     expected = {part.file: part.bytes for part in manifest.parts}
-    try:
-        found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
-    except OSError as error:
-        return [f"its files cannot be listed ({error.strerror})"]
-    for name in filter(is_frozen, expected):
-        with contextlib.suppress(OSError):
-            found[name] = path_of(path, name).lstat().st_size
+    if isinstance(path, BucketPath):
+        stored = path.entries() | (path.parent / FROZEN).entries()
+        found = {name: stored[name] for name in expected if name in stored}
+    else:
+        try:
+            found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
+        except OSError as error:
+            return [f"its files cannot be listed ({error.strerror})"]
+        for name in filter(is_frozen, expected):
+            with contextlib.suppress(OSError):
+                found[name] = path_of(path, name).lstat().st_size
     found.pop(MANIFEST, None)  # another process may be pruning this checkpoint
     problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
     for name, size in expected.items():
@@ -257,14 +282,23 @@ def wrong_files(path: Path, manifest: Manifest) -> list[str]:
     return problems
 
 
-def _looks_intact(path: Path) -> bool:
+def complete_manifest(path: Location) -> Manifest:
+    """Return a checkpoint's manifest after checking the names and sizes of its files, but not their content."""
+    manifest = read_encoded_manifest(path)
+    problems = wrong_files(path, manifest)
+    if problems:
+        raise damaged(path, *problems)
+    return manifest
+
+
+def _looks_intact(path: Location) -> bool:
     try:
         return not wrong_files(path, read_encoded_manifest(path))
     except CheckpointError:
         return False
 
 
-def damaged(path: Path, *problems: str) -> DamagedCheckpoint:
+def damaged(path: Location, *problems: str) -> DamagedCheckpoint:
     why = "; ".join(problems[:3])
     if len(problems) > 3:
         why += f" (and {len(problems) - 3} more)"
@@ -276,17 +310,22 @@ def damaged(path: Path, *problems: str) -> DamagedCheckpoint:
 
 # ---- names and seal
 
-_NAME = re.compile(r"step-(\d{8,})(?:-(\d+))?")
+NAME = re.compile(r"step-(\d{8,})(?:-(\d+))?")
 
 
-def _named(root: Path) -> Iterator[tuple[int, int, Path]]:
-    if root.is_dir():
-        yield from ((*_number(path), path) for path in root.iterdir() if _NAME.fullmatch(path.name))
+def _named(root: L) -> Iterator[tuple[int, int, L]]:
+    names: Collection[str] = ()
+    if isinstance(root, BucketPath):
+        names = root.entries()
+    elif root.is_dir():
+        names = os.listdir(root)
+    for name in filter(NAME.fullmatch, names):
+        yield *_number(root / name), root / name
 
 
-def _number(path: Path) -> tuple[int, int]:
+def _number(path: Location) -> tuple[int, int]:
     """Parse a checkpoint's folder name into (step, save number). The first save of a step has the number 1."""
-    match = _NAME.fullmatch(path.name)
+    match = NAME.fullmatch(path.name)
     assert match
     return int(match[1]), int(match[2] or 1)
 

@@ -23,10 +23,11 @@ from weft.patterns.context import Resume
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
+from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 
-def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
+def saving_pattern(path: Location, meta: Mapping[str, Any]) -> Pattern:
     """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
     if "pattern_options" not in meta:
         raise CheckpointError(

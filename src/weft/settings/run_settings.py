@@ -73,7 +73,7 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "keep": RunSetting("Number of checkpoints to keep."),
     "checkpoint_copy": RunSetting(
-        "Keep a verified second copy of the checkpoints here. `weft resume` accepts this folder too.", metavar="DIR"
+        "Keep a verified second copy of the checkpoints here. `weft resume` accepts it too.", metavar="DIR|URL"
     ),
     "keep_best": RunSetting(
         "Also keep the checkpoint with the best validation metric, such as accuracy, loss or rmse:min.",

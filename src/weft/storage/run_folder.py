@@ -7,7 +7,10 @@ import difflib
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator
+import tempfile
+import time
+import weakref
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,33 +22,24 @@ from weft.config import (
 from weft.errors import RunFolderError, remedy_for
 from weft.storage.atomic import temporary_path, write_atomically
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.storage.bucket import BucketPath, Location
+from weft.storage.bucket_claim import Claim, newest_claim
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
+from weft.utils.urls import is_url
 
 CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
 TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
 ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
+TRACKERS = "trackers"
 LOCK = ".lock"
-RUN_FOLDER_ENTRIES = (
-    LOCK,
-    CONFIG,
-    DATA,
-    RESULT,
-    EVENTS,
-    PLAN,
-    CHECKPOINTS,
-    LOGS,
-    SPANS,
-    TENSORBOARD,
-    TRACE,
-    REPORT,
-    HANG,
-    EQUIVALENCE,
-    ORIGIN,
-    LEDGER,
-)
+TOKEN = ".claim"  # identifies this folder in its claims on buckets
+TOKEN_LOCK = ".claim-lock"
+#: What a bucket stores besides checkpoints, in the order of upload. The result marks the run as finished.
+STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
+RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER)
 
 
 def _closest_run(path: Path) -> Path | None:
@@ -69,10 +63,21 @@ class RunFolder:
     It contains config.json, plan.json, events.jsonl, result.json, checkpoints/ and logs/. origin.json records who
     started the run and where. A run on shards also has data.json with the shard indexes, and a run that hung has
     hang.txt.
+
+    Attributes:
+        url: The bucket that stores the run, if any. ``path`` is then only a local copy, which may be incomplete.
+        location: The URL or path by which the user knows the run.
+        outputs: The default folder for reports and exports.
+        claims: This launcher's claims on the buckets to which it uploads the run.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, url: BucketPath | None = None) -> None:
         self.path = path
+        self.url = url
+        self.location = url or path
+        self.outputs = Path() if url else path
+        self.claims: list[Claim] = []
+        self.stored_checkpoints = self.location / CHECKPOINTS
         self.checkpoints = path / CHECKPOINTS
         self.events = path / EVENTS
         self.logs = path / LOGS
@@ -80,7 +85,16 @@ class RunFolder:
         self.began = False  # True once any process of the run has reported
 
     @classmethod
-    def open(cls, path: str | Path) -> RunFolder:
+    def open(cls, path: str | Path, *needed: str) -> RunFolder:
+        """Open an existing run. From a URL, download its settings and the ``needed`` entries to a temporary folder."""
+        if is_url(path):
+            url = BucketPath.parse(path)
+            folder = cls(Path(tempfile.mkdtemp(prefix="weft-run-")), url)
+            weakref.finalize(folder, shutil.rmtree, folder.path, ignore_errors=True)
+            folder.download(url, (CONFIG, ORIGIN, PLAN, RESULT, *needed))
+            if not cls.holds_run(folder.path):
+                raise RunFolderError(f"{url} is not a run: it has no {CONFIG}. Check the bucket and the prefix.")
+            return folder
         folder = cls(Path(path))
         if not (folder.path / CONFIG).is_file():
             exists = f"has no {CONFIG}" if folder.path.is_dir() else "is a file"
@@ -90,12 +104,24 @@ class RunFolder:
             raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {remedy}")
         return folder
 
+    def download(self, url: BucketPath, names: Iterable[str] | None = None, subfolder: str = "") -> None:
+        """Download those of the entries ``names`` that exist under ``url``, or all of them."""
+        sizes = url.entries()
+        for name in filter(sizes.__contains__, names or sizes):
+            path = self.path / subfolder / name
+            if sizes[name] is None:
+                path.mkdir(exist_ok=True)
+                self.download(url / name, subfolder=os.path.join(subfolder, name))
+            else:
+                (url / name).call("get_file", str(temporary_path(path)))
+                temporary_path(path).replace(path)
+
     @staticmethod
     def holds_run(path: Path) -> bool:
         return (path / CONFIG).is_file()
 
     @staticmethod
-    def occupied_error(path: Path, whose: str = "") -> RunFolderError:
+    def occupied_error(path: Location, whose: str = "") -> RunFolderError:
         whose = f", {whose}" if whose else ""
         return RunFolderError(
             f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or continue that run with "
@@ -108,23 +134,30 @@ class RunFolder:
         folder = cls(path)
         if (path / CONFIG).exists():
             raise cls.occupied_error(path)
+        folder.make()
+        return folder
+
+    def make(self) -> None:
+        path = self.path
         if path.is_file():
             raise RunFolderError(f"{str(path)!r} is a file, but a run needs a folder. Choose another --run-dir.")
         try:
-            folder.preexisting = frozenset(os.listdir(path)) if path.exists() else frozenset()
-            for each in (folder.path, folder.checkpoints, folder.logs):
+            self.preexisting = frozenset(os.listdir(path)) if path.exists() else frozenset()
+            for each in (path, self.checkpoints, self.logs):
                 each.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise RunFolderError(
                 f"Cannot create the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
             ) from error
-        return folder
 
     def remove_if_unused(self) -> None:
         """Remove the files that Weft created here if the run never started. The caller must hold the folder's lock."""
-        if self.began:
-            return
-        for name in set(RUN_FOLDER_ENTRIES) - self.preexisting:
+        if not self.began:
+            self.remove(*{*RUN_FOLDER_ENTRIES, TOKEN, TOKEN_LOCK} - self.preexisting)
+
+    def remove(self, *names: str) -> None:
+        """Remove some entries, and the folder itself if it is then empty."""
+        for name in names:
             for each in (self.path / name, temporary_path(self.path / name)):
                 with contextlib.suppress(OSError):
                     shutil.rmtree(each) if each.is_dir() else each.unlink()
@@ -151,7 +184,7 @@ class RunFolder:
             return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
-                f"{str(self.path / CONFIG)!r} is damaged or was written by another version of Weft: {error}"
+                f"{str(self.location / CONFIG)!r} is damaged or from another version of Weft: {error}"
             ) from error
 
     def origin(self) -> Origin:
@@ -162,7 +195,7 @@ class RunFolder:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:
             raise RunFolderError(
-                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to continue without that information."
+                f"{str(self.location / ORIGIN)!r} cannot be read: {error}. Remove it to continue without it."
             ) from error
 
     def result(self) -> dict[str, Any] | None:
@@ -173,11 +206,14 @@ class RunFolder:
             return dict(decode_json(path.read_bytes()))
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
             raise RunFolderError(
-                f"{str(path)!r} is damaged: {error}. Remove this file, then resume the run."
+                f"{str(self.location / RESULT)!r} is damaged: {error}. Remove this file, then resume the run."
             ) from error
 
     def writer(self) -> int | None:
         """Return the PID of the process that holds this folder's lock, or None if the folder is not locked."""
+        if self.url:
+            _, holder = newest_claim(self.url)
+            return holder.pid if time.time() - holder.renewed_at < holder.lease_s else None
         try:
             with (self.path / LOCK).open() as file:
                 try:
@@ -189,10 +225,10 @@ class RunFolder:
         return None
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self, name: str = LOCK) -> Iterator[None]:
         """Lock the folder until the context or the process exits. Raise RunFolderError if that is not possible."""
         try:
-            file = (self.path / LOCK).open("a+")
+            file = (self.path / name).open("a+")
         except OSError as error:
             remedy = remedy_for(error) or "Choose another run folder"
             raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {remedy}.") from error
@@ -202,8 +238,8 @@ class RunFolder:
             except BlockingIOError:
                 file.seek(0)
                 raise RunFolderError(
-                    f"The run in {str(self.path)!r} is still active (process {file.read().strip()}). Wait for it to "
-                    "finish, or stop it first."
+                    f"The run in {str(self.location)!r} is still active (process {file.read().strip()}). Wait for "
+                    "it to finish, or stop it first."
                 ) from None
             file.seek(0)
             file.truncate()

@@ -1,4 +1,4 @@
-"""Stores, which hold the files of checkpoints and snapshots: on a disk, in memory or on another host."""
+"""Stores, which hold the files of checkpoints and snapshots: on a disk, in memory, on another host or in a bucket."""
 
 from __future__ import annotations
 
@@ -58,15 +58,17 @@ class FileStore(Store):
 class RemoteStore(Store):
     """A store that is reached through ``fetch``, a remote ``Store.get``. Neighboring small reads share one call."""
 
-    def __init__(self, fetch: Callable[[str, int, int], Buffer]) -> None:
+    def __init__(self, fetch: Callable[[str, int, int], Buffer], max_bytes: int = REMOTE_CHUNK_BYTES) -> None:
         self._fetch = fetch
+        self._max_bytes = max_bytes
         self._name = ""
         self._offset = 0
         self._chunk = memoryview(b"")
 
     def read_some(self, name: str, offset: int, buffer: memoryview) -> int:
         if name != self._name or not 0 <= offset - self._offset < len(self._chunk):
-            self._chunk = memoryview(self._fetch(name, offset, REMOTE_CHUNK_BYTES))
+            count = min(max(REMOTE_CHUNK_BYTES, len(buffer)), self._max_bytes)
+            self._chunk = memoryview(self._fetch(name, offset, count))
             self._name = name
             self._offset = offset
         data = self._chunk[offset - self._offset :][: len(buffer)]

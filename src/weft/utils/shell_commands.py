@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Mapping
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 from weft.utils.safe_text import hide_option, hide_passwords
 
 
-def weft_command(*words: str | os.PathLike[str]) -> str:
+def weft_command(*words: object) -> str:
     """Return a `weft` command line with its arguments quoted and passwords hidden."""
     return shlex.join(["weft", *(as_argument(word) for word in words)])
 
@@ -29,9 +28,9 @@ def assignments(options: Mapping[str, Any], prefix: str = "") -> list[str]:
     return found
 
 
-def as_argument(word: str | os.PathLike[str]) -> str:
+def as_argument(word: object) -> str:
     if isinstance(word, str):
         name, equals, value = word.partition("=")
         return hide_passwords(word) if "/" in name else name + equals + hide_option(name, value)
-    path = os.fspath(word)
+    path = str(word)
     return f"./{path}" if path.startswith("-") else path  # otherwise it would be parsed as an option

@@ -25,12 +25,15 @@ from weft.clusters.agents.routes import Address, Route, RoutedStore, serve_store
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.gateway import Call
 from weft.clusters.message_pipe import Pipe
+from weft.errors import BucketError, WeftError
 from weft.machine.child_processes import STOP_SIGNALS
 from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path, memory_file, unnamed_file
+from weft.resilience.bucket_checkpoints import upload_part
 from weft.resilience.checkpoint_copies import publish_copy
 from weft.resilience.checkpoint_files import PartReader, Staging
 from weft.resilience.checkpoint_folder import Manifest, Part
+from weft.storage.bucket import BucketPath
 from weft.storage.stores import FileStore
 
 SNAPSHOT = Path("snapshot")  # how error messages name one
@@ -139,6 +142,18 @@ class Keeper:
             return None
         source = FileStore(lambda _: self._path(name))
         return msgspec.json.encode(Staging(Path(staging)).copy(msgspec.json.decode(part, type=Part), source, SNAPSHOT))
+
+    def check_bucket(self, url: str) -> None:
+        try:
+            if not BucketPath(url).entries():
+                raise BucketError(f"{url} does not exist.")
+        except WeftError as error:
+            raise BucketError(f"On host {self._host}: {error} Every host needs access (see --env).") from None
+
+    def upload(self, name: str, part: bytes, url: str) -> bytes:
+        """Add a file to a checkpoint in a bucket, and return its new entry."""
+        source = FileStore(lambda _: self._path(name))
+        return msgspec.json.encode(upload_part(msgspec.json.decode(part, type=Part), source, BucketPath(url)))
 
     def publish(self, manifest: bytes, routes: Any, root: str, keep: int, spare: list[int]) -> None:
         """Copy a whole checkpoint or snapshot to this host's disk."""

@@ -64,7 +64,7 @@ class SupervisedRun:
 
     @property
     def resume_command(self) -> str:
-        return weft_command("resume", self.folder.path)
+        return weft_command("resume", self.folder.location)
 
     @property
     def is_over(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
 from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.bucket_copy import BucketCopy
 from weft.driver.supervision.host_copy import HostCopy
 from weft.driver.supervision.run_copy import update_copy
 from weft.driver.supervision.snapshots import Snapshots
@@ -26,6 +26,7 @@ from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints,
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
 from weft.storage.run_folder import RunFolder
+from weft.utils.background import in_background
 
 RETRY_S = 0.5
 DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for a full disk
@@ -52,16 +53,17 @@ class BackgroundSaver(contextlib.ExitStack):
             if (saving.is_adaptive and saving.in_memory) or not session.is_local:
                 self.snapshots.start_keepers()
             # A copy of a private run would not know the budget that is spent later.
-            if not session.is_local and not getattr(prepared.pattern, "privacy", None):
+            if not (session.is_local or folder.claims or getattr(prepared.pattern, "privacy", None)):
                 host_copy = HostCopy(session, prepared, folder, self.snapshots)
                 self.callback(host_copy.close)
                 self._news = host_copy.pending_events
+        self._buckets = [BucketCopy(claim, self.config, log, self.snapshots) for claim in folder.claims]
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
         self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
-        self._is_copy_due = bool(self.config.checkpoint_copy)
-        self._copier: threading.Thread | None = None
+        self._is_copy_due = bool(self.config.copy_folder)
+        self._copier: Future[str] | None = None
         self._copier_begun = 0.0
         self._intact = set[Path]()
         self._problems: dict[str, str] = {}  # the latest errors, by destination
@@ -74,11 +76,13 @@ class BackgroundSaver(contextlib.ExitStack):
         if event.kind == "ticks" and self.snapshots is not None:
             self.snapshots.is_restarting = False
         if event.kind == "saved":
-            self._intact.add(Path(event.values["path"]))
-            self._is_copy_due = bool(self.config.checkpoint_copy)
+            self._on_saved(Path(event.values["path"]))
+            self._is_copy_due = bool(self.config.copy_folder)
 
     def poll(self) -> Saved | None:
         """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
+        for bucket in self._buckets:
+            bucket.poll()
         while self._news:
             kind, values = self._news.popleft()
             self.log.emit(kind, **values)
@@ -117,6 +121,10 @@ class BackgroundSaver(contextlib.ExitStack):
             self.log.on_idle()
             time.sleep(RETRY_S)
 
+    def wait_for_uploads(self, should_give_up: Callable[[], bool]) -> None:
+        for bucket in self._buckets:
+            bucket.wait(should_give_up, DISK_WAITS * self.config.deadline_s)
+
     def begin_restart(self) -> None:
         """Pause the background copies, and forget the snapshots that were lost. No worker may be running."""
         if self.snapshots is not None:
@@ -149,6 +157,11 @@ class BackgroundSaver(contextlib.ExitStack):
             raise CheckpointError(f"{str(self.folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
         return None
 
+    def _on_saved(self, path: Path) -> None:
+        self._intact.add(path)
+        for bucket in self._buckets:
+            bucket.is_due = True
+
     def _newest_snapshot(self) -> Manifest | None:
         snapshot = self.snapshots.newest if self.snapshots else None
         return snapshot.manifest if snapshot else None
@@ -169,7 +182,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self._problems = problems
         if saved is not None:
             self._cost_s = saved.seconds
-            self._intact.add(saved.path)
+            self._on_saved(saved.path)
             values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
         return saved
@@ -181,33 +194,33 @@ class BackgroundSaver(contextlib.ExitStack):
             saved = self._write(self.folder.checkpoints) if writes else None
         except CheckpointError as error:
             problems["run"] = error.message
-        if self.config.checkpoint_copy and (problem := self._copy("run" in problems, copy_s)):
+        if self.config.copy_folder and (problem := self._copy("run" in problems, copy_s)):
             problems["copy"] = problem
         return saved, problems
 
     def _copy(self, from_memory: bool, wait_s: float) -> str:
         """Update the copy, and return the error, if any. A network disk may hang, so this has a thread of its own."""
-        copy, errors = RunFolder(Path(self.config.checkpoint_copy)), list[str]()
+        copy = RunFolder(Path(self.config.copy_folder))
 
-        def update() -> None:
+        def update() -> str:
             try:
                 try:
                     update_copy(self.folder, copy)
                 finally:  # also if the run folder cannot even be read
                     if from_memory:
                         self._write(copy.checkpoints)
-            except (CheckpointError, RunFolderError) as error:
-                errors.append(error.message)
+            except (CheckpointError, RunFolderError, OSError) as error:
+                return str(error)
+            return ""
 
-        def finishes() -> bool:
+        try:
             if self._copier is not None:
-                self._copier.join(max(0.0, self._copier_begun + wait_s - time.monotonic()))
-            return self._copier is None or not self._copier.is_alive()
-
-        if finishes():
-            self._copier, self._copier_begun = threading.Thread(target=update, daemon=True), time.monotonic()
-            self._copier.start()
-        return "".join(errors) if finishes() else f"The copy in {str(copy.path)!r} was not written within {wait_s:g} s."
+                self._copier.result(self._copier_begun + wait_s - time.monotonic())
+            self._copier = in_background(update)
+            self._copier_begun = time.monotonic()
+            return self._copier.result(wait_s)
+        except TimeoutError:
+            return f"The copy in {str(copy.path)!r} was not written within {wait_s:g} s."
 
     def _write(self, root: Path) -> Saved | None:
         """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""

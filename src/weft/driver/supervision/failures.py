@@ -86,7 +86,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
     if reason:
         lines.append(f"Not restarted: {reason}.")
     if any(folder.checkpoints.glob("step-*")):
-        lines.append(f"Resume from the latest checkpoint with: {weft_command('resume', folder.path)}")
+        lines.append(f"Resume from the latest checkpoint with: {weft_command('resume', folder.location)}")
     if hang is not None:
         lines.append(f"The last activity of each rank is in {folder.path / HANG}")
     return MemberFailed(

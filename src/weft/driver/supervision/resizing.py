@@ -127,7 +127,7 @@ class Resizer:
             self.own = current
         if (size := self.size) > 0:
             return size
-        wait_s, resume = JOIN_WAITS * self.config.deadline_s, weft_command("resume", self.folder.path)
+        wait_s, resume = JOIN_WAITS * self.config.deadline_s, weft_command("resume", self.folder.location)
         until, present = time.monotonic() + wait_s, -1
         while not self.size:
             if present != self.capacity:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
@@ -14,9 +13,6 @@ from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
 from weft.storage.run_folder import RunFolder
-
-if TYPE_CHECKING:
-    pass
 
 
 def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
@@ -31,7 +27,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         examples_per_s=totals.speed.examples_per_s,
         bytes_sent=int(totals.total.bytes_sent),
         world=prepared.config.workers,
-        run_dir=str(folder.path),
+        run_dir=str(folder.location),
         bottleneck=bottleneck_of(prepared, totals),
         notes=prepared.facts.notes,
         equivalence=totals.latest_values.get("equivalence", {}).get("text", ""),

@@ -14,7 +14,6 @@ from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint, RunFold
 from weft.resilience.checkpoint_copies import copy_checkpoint
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
 from weft.resilience.disk import check_writable, writing
-from weft.resilience.scoreboard import SCORES
 from weft.storage.atomic import write_atomically
 from weft.storage.run_folder import CONFIG, DATA, ORIGIN, PLAN, RESULT, RunFolder
 
@@ -45,8 +44,7 @@ def _restore_best(folder: RunFolder, copy: RunFolder) -> None:
     own, best_steps = {*map(step_of, list_checkpoints(folder.checkpoints))}, set[int]()
     for path in paths.values():
         with contextlib.suppress(CheckpointError):
-            if best := read_encoded_manifest(path).meta.get(SCORES, {}).get("best"):
-                best_steps.add(best["step"])
+            best_steps.add(read_encoded_manifest(path).best_step)
     if (step := max(best_steps, default=0)) in paths.keys() - own:
         with contextlib.suppress(DamagedCheckpoint):
             copy_checkpoint(paths[step], folder.checkpoints, keep=len(own) + 1, spare=own)

@@ -13,7 +13,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,19 +24,21 @@ from weft.clusters.agents.session import AgentSession
 from weft.config import Config
 from weft.errors import CheckpointError, WeftError
 from weft.job.spec import SNAPSHOT
+from weft.resilience.bucket_checkpoints import publish_upload
 from weft.resilience.checkpoint_copies import publish_copy
 from weft.resilience.checkpoint_files import Staging
 from weft.resilience.checkpoint_folder import Manifest, Part, Saved, is_frozen, path_of, read_encoded_manifest
 from weft.resilience.disk import writing
+from weft.storage.bucket import BucketPath
+from weft.storage.bucket_claim import Claim
 from weft.storage.run_folder import RunFolder
 from weft.storage.stores import FileStore, RemoteStore
+from weft.utils.background import in_parallel
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.25
 NETWORK_SHARE = 0.05  # of the time during which a background copy competes with training for the network
-THREADS = 32
-T = TypeVar("T")
 R = TypeVar("R")
 
 
@@ -303,6 +304,17 @@ class Snapshots:
         snapshot.is_on_disk = True
         return saved
 
+    def upload(self, snapshot: Snapshot, claim: Claim) -> None:
+        """Have each host upload its own files of a snapshot. The caller must be ``reading`` it."""
+
+        def send(part: Part, checkpoint: BucketPath) -> Part:
+            host = self._holder(snapshot, part.file, None)
+            name = snapshot.name_of(part.file)
+            entry = self.call(host, "upload", name=name, part=msgspec.json.encode(part), url=str(checkpoint))
+            return msgspec.json.decode(entry, type=Part)
+
+        publish_upload(snapshot.manifest, send, claim, self.config.keep, len(self.session.connected_hosts))
+
     def _at_risk(self, snapshot: Snapshot) -> list[Part]:
         """Return the files that would be lost with a single host."""
         if snapshot.is_on_disk:
@@ -339,10 +351,3 @@ class Snapshots:
 
         if len(hosts) > 1 and in_parallel(copy, self._at_risk(snapshot)):
             logger.debug("Mirrored the snapshot of step %d", snapshot.manifest.step)
-
-
-def in_parallel(work: Callable[[T], R], items: list[T]) -> list[R]:
-    if len(items) < 2:
-        return [work(item) for item in items]
-    with ThreadPoolExecutor(THREADS) as pool:
-        return list(pool.map(work, items))

@@ -81,12 +81,14 @@ def supervise(
                 signals = interrupts.count
             except WeftError:
                 if interrupts.count < 2:
-                    with contextlib.suppress(CheckpointError):
+                    with contextlib.suppress(WeftError):
                         saver.flush()  # so that a resume loses as little as a restart would
+                        saver.wait_for_uploads(should_give_up=lambda: interrupts.count > 1)
                 raise
 
             # Wait for the last checkpoint, unless the user interrupts again, and record the result.
             saver.flush(should_give_up=lambda: interrupts.count > signals)
+            saver.wait_for_uploads(should_give_up=lambda: interrupts.count > signals)
             check_finished(run)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
             folder.write(RESULT, result.as_json())

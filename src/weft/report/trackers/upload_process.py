@@ -19,7 +19,7 @@ import msgspec
 from weft.events import Event
 from weft.plan import Plan
 from weft.report.redaction import Redaction
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import TRACKERS, RunFolder
 
 MODULE = "weft.report.trackers"
 FINISH_S = 60.0  # the timeout for all trackers together, after the run has ended
@@ -27,7 +27,7 @@ SILENT_S = 5.0  # after waiting this long, tell the user which trackers are stil
 
 
 def tracker_folder(folder: RunFolder, tracker: str) -> Path:
-    path = folder.path / "trackers" / tracker
+    path = folder.path / TRACKERS / tracker
     path.mkdir(parents=True, exist_ok=True)
     return path
 

@@ -26,12 +26,12 @@ from weft.resilience.checkpoint_folder import (
     Saved,
     begin,
     check_name,
-    damaged,
+    complete_manifest,
     list_checkpoints,
     publish,
     read_encoded_manifest,
-    wrong_files,
 )
+from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
@@ -42,7 +42,7 @@ LARGE_STATE = ("model", "optimizer", "optimizers")
 class Checkpoint:
     """A verified checkpoint. Its tensors are on the CPU and are owned by the caller."""
 
-    path: Path
+    path: Location
     step: int
     world: int
     meta: dict[str, Json]
@@ -138,7 +138,7 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
 # ---- read
 
 
-def load(path: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()) -> Checkpoint:
+def load(path: Location, only: Collection[str] | None = None, lazy: Collection[str] = ()) -> Checkpoint:
     """Load and verify a checkpoint, or ``only`` the named parts.
 
     Under the keys ``lazy`` of each part, a ``StoredTensor`` stands for each tensor, and is verified when it is read.
@@ -147,14 +147,10 @@ def load(path: Path, only: Collection[str] | None = None, lazy: Collection[str] 
         DamagedCheckpoint: If verification fails. The message names the file and the tensor.
         CheckpointError: If ``path`` is not a checkpoint, or has another format version.
     """
-    manifest = read_encoded_manifest(path)
-    problems = wrong_files(path, manifest)
-    if problems:
-        raise damaged(path, *problems)
-    return load_from(folder_store(path), manifest, path, only, lazy)
+    return load_from(folder_store(path), complete_manifest(path), path, only, lazy)
 
 
-def verify(path: Path) -> list[str]:
+def verify(path: Location) -> list[str]:
     """Return the problems of the checkpoint at ``path``. The list is empty if the checkpoint is intact."""
     try:
         return problems_of(path, read_encoded_manifest(path))
@@ -163,13 +159,13 @@ def verify(path: Path) -> list[str]:
 
 
 def newest_good(
-    root: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()
+    root: Location, only: Collection[str] | None = None, lazy: Collection[str] = ()
 ) -> tuple[Checkpoint | None, list[str]]:
     """Return the newest valid checkpoint (or None), and the reason why each newer checkpoint was skipped."""
     skipped: list[str] = []
     for path in reversed(list_checkpoints(root)):
         try:
-            if lazy:
+            if lazy and isinstance(path, Path):  # from a bucket, only the tensors that are needed are downloaded
                 verified_manifest(path)
             return load(path, only, lazy), skipped
         except CheckpointError as error:
@@ -177,14 +173,14 @@ def newest_good(
     return None, skipped
 
 
-def read_manifest(path: Path) -> Manifest:
+def read_manifest(path: Location) -> Manifest:
     """Read and verify only the manifest, which is fast. Raise the same errors as ``load``."""
     manifest = read_encoded_manifest(path)
     return msgspec.structs.replace(manifest, meta=decode(manifest.meta, {}))
 
 
 def load_from(
-    store: Store, manifest: Manifest, path: Path, only: Collection[str] | None = None, lazy: Collection[str] = ()
+    store: Store, manifest: Manifest, path: Location, only: Collection[str] | None = None, lazy: Collection[str] = ()
 ) -> Checkpoint:
     """Load a checkpoint or snapshot whose files are in ``store``. See ``load``."""
     readers = [PartReader(store, part, path) for part in manifest.parts]

@@ -1,0 +1,121 @@
+"""The claim that makes one launcher the only writer of a run in a bucket.
+
+Claims are the objects .claims/1, .claims/2 and so on, and the highest one counts. A launcher creates the next one with
+a conditional write, and then keeps rewriting it. Others watch whether it changes, so the clocks need not agree.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+import time
+
+import msgspec
+
+from weft.errors import BucketError, RunFolderError
+from weft.storage.bounded_json import decode_json
+from weft.storage.bucket import BucketPath
+from weft.utils.background import in_background
+
+logger = logging.getLogger(__name__)
+
+CLAIMS = ".claims"
+MIN_LEASE_S = 5.0
+MAX_LEASE_S = 60.0
+RENEWALS = 5  # per lease
+STALE_S = 1800.0  # twice the clock error that S3 accepts, so an older claim needs no watching
+
+
+class Holder(msgspec.Struct):
+    """The content of a claim. ``token`` identifies the launcher's local folder, and ``lease_s`` is 0 once released."""
+
+    token: str = ""
+    host: str = ""
+    pid: int = 0
+    renewed_at: float = 0.0
+    lease_s: float = 0.0
+
+
+def newest_claim(url: BucketPath) -> tuple[int, Holder]:
+    number = max((int(name) for name in (url / CLAIMS).entries() if name.isdecimal()), default=0)
+    try:
+        return number, decode_json((url / CLAIMS / str(number)).read_bytes(), Holder)
+    except (FileNotFoundError, msgspec.MsgspecError):  # unless there is none, it may be in the middle of a write
+        return number, Holder(renewed_at=time.time(), lease_s=MAX_LEASE_S if number else 0)
+
+
+class Claim:
+    """One launcher's claim on ``url``. The constructor waits until the previous claim has expired.
+
+    Attributes:
+        is_own_folder: Whether the previous holder used the same local folder, which therefore lacks nothing.
+        synced: The modification time of each local file or checkpoint when it last equaled the bucket's, by name.
+        renewing: Fails with RunFolderError when the claim is lost.
+    """
+
+    def __init__(self, url: BucketPath, token: str, deadline_s: float) -> None:
+        self.url = url
+        self.synced: dict[str, int] = {}
+        self.holder = Holder(token, os.uname().nodename, os.getpid())
+        self.holder.lease_s = min(max(MIN_LEASE_S, deadline_s), MAX_LEASE_S)
+        self._released = threading.Event()
+
+        number, previous = newest_claim(url)
+        self.number = number + 1
+        self.is_own_folder = previous.token == token
+        if previous.lease_s and not self.is_own_folder and time.time() - previous.renewed_at < STALE_S:
+            logger.warning("Waiting %g s to see whether the last launcher of %s is alive.", previous.lease_s, url)
+            for _ in range(round(min(previous.lease_s, MAX_LEASE_S))):
+                time.sleep(1)
+                current = newest_claim(url)[1]
+                if current.token and current != previous:
+                    raise self._taken(current)
+
+    def __enter__(self) -> Claim:
+        try:
+            self._write("create")
+        except FileNotFoundError:
+            raise BucketError(f"The bucket of {self.url} does not exist. Create it, or correct the URL.") from None
+        except BucketError:
+            if newest_claim(self.url)[0] < self.number:  # otherwise, a rival or a repeated request has created it
+                raise
+        self.check()
+        (self.url / CLAIMS / str(self.number - 1)).unlink()
+        self.renewing = in_background(self._renew)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._released.set()
+        with contextlib.suppress(RunFolderError, TimeoutError):
+            self.renewing.result(MIN_LEASE_S)
+
+    @property
+    def is_overdue(self) -> bool:
+        return time.time() - self.holder.renewed_at > self.holder.lease_s
+
+    def check(self) -> None:
+        """Raise RunFolderError if another launcher has taken over. Call this before every change to the run."""
+        number, holder = newest_claim(self.url)
+        if number > self.number or holder.token not in ("", self.holder.token):
+            raise self._taken(holder)
+
+    def _renew(self) -> None:
+        while self.holder.lease_s:
+            if self._released.wait(self.holder.lease_s / RENEWALS):
+                self.holder.lease_s = 0
+            with contextlib.suppress(BucketError, OSError):
+                self.check()
+                self._write("overwrite")
+
+    def _write(self, mode: str) -> None:
+        holder = msgspec.structs.replace(self.holder, renewed_at=time.time())
+        (self.url / CLAIMS / str(self.number)).write_bytes(msgspec.json.encode(holder), mode)
+        self.holder = holder
+
+    def _taken(self, holder: Holder) -> RunFolderError:
+        return RunFolderError(
+            f"Another launcher (process {holder.pid} on {holder.host}) has claimed the run in {self.url}, and only one "
+            "may write to it. Wait for it to finish, or stop it first."
+        )

@@ -1,0 +1,123 @@
+"""Connects a run's local folder to the buckets that store the run. ``bucket_checkpoints`` adds the checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import secrets
+import shutil
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from weft.config import Config
+from weft.errors import RunFolderError, WeftError
+from weft.storage.bucket import PART_BYTES, BucketPath, cache_folder
+from weft.storage.bucket_claim import MIN_LEASE_S, Claim
+from weft.storage.run_folder import (
+    CHECKPOINTS,
+    CONFIG,
+    LOGS,
+    ORIGIN,
+    STORED_ENTRIES,
+    TOKEN,
+    TOKEN_LOCK,
+    TRACKERS,
+    RunFolder,
+)
+from weft.utils.background import in_background
+from weft.utils.shell_commands import weft_command
+from weft.utils.urls import is_url
+
+
+def urls_of(run_dir: object, config: Config) -> list[BucketPath]:
+    return list(dict.fromkeys(map(BucketPath.parse, filter(is_url, [run_dir, config.checkpoint_copy]))))
+
+
+def working_folder(location: object) -> RunFolder:
+    """Return the local folder in which the run at ``location`` trains."""
+    if not is_url(location):
+        return RunFolder(Path(str(location)).absolute())
+    url = BucketPath.parse(location)
+    digest = hashlib.sha256(str(url).encode()).hexdigest()[:16]
+    return RunFolder(cache_folder() / "runs" / digest / url.name, url)
+
+
+@contextlib.contextmanager
+def connected(folder: RunFolder, config: Config) -> Iterator[None]:
+    """Claim the run's buckets, if it has any, and download the run unless ``folder`` has it. Upload it on exit."""
+    with contextlib.ExitStack() as stack:
+        urls = urls_of(folder.location, config)
+        if urls:
+            _connect(folder, urls, config.deadline_s, stack)
+        try:
+            yield
+        except WeftError:  # the bucket gets the last events and logs, but must not delay the error
+            for claim in folder.claims if folder.began else []:
+                with contextlib.suppress(WeftError, OSError):
+                    in_background(partial(upload_files, folder, claim)).result(MIN_LEASE_S)
+            raise
+        for claim in folder.claims:
+            upload_files(folder, claim)
+        if folder.url:
+            shutil.rmtree(folder.checkpoints, ignore_errors=True)
+
+
+def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack: contextlib.ExitStack) -> None:
+    stored = [url for url in urls if _holds_run(url)]
+    folder.make()
+    stack.enter_context(folder.locked(TOKEN_LOCK))  # so a claim with this folder's token is that of a dead launcher
+    token = folder.path / TOKEN
+    if not token.exists():
+        token.write_text(secrets.token_hex(8))
+    claims = [Claim(url, token.read_text(), deadline_s) for url in urls]
+
+    # The local folder is outdated if the run has continued elsewhere, or was deleted from its bucket.
+    if folder.url and not (claims[0].is_own_folder and (folder.url in stored or folder.result() is None)):
+        folder.remove(CONFIG, *STORED_ENTRIES, CHECKPOINTS)
+        folder.make()
+    has_run = RunFolder.holds_run(folder.path)
+    copies = [RunFolder.open(str(url)) for url in stored]
+    if len({each.origin().id for each in [folder, *copies] if RunFolder.holds_run(each.path)}) > 1:
+        raise RunFolderError(f"{stored[-1]} already contains another run. Choose another --checkpoint-copy.")
+    for claim in claims:
+        if has_run and claim.url in stored and not claim.is_own_folder:
+            command = weft_command("resume", claim.url)
+            raise RunFolderError(f"The run was already resumed from its copy. Continue with `{command}`.")
+
+    folder.claims = [stack.enter_context(claim) for claim in claims]
+    if stored and not has_run:
+        folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))  # which marks the download as complete
+        claims[urls.index(stored[0])].synced = _modification_times(folder)
+
+
+def _holds_run(url: BucketPath) -> bool:
+    """Return True if ``url`` holds a run. Raise RunFolderError if a new run would overwrite other objects there."""
+    entries = url.entries()
+    taken = entries.keys() & {*STORED_ENTRIES, CHECKPOINTS} - {LOGS}
+    if taken and ORIGIN not in entries:
+        raise RunFolderError(f"{url} already contains {min(taken)}, which a run would overwrite. Choose another URL.")
+    return CONFIG in entries
+
+
+def _modification_times(folder: RunFolder) -> dict[str, int]:
+    paths = []
+    for name in STORED_ENTRIES:
+        within = "*/bookmark.json" if name == TRACKERS else "**/[!.]*"  # a tracker's own files may hold credentials
+        paths += [folder.path / name, *(folder.path / name).glob(within)]
+    return {str(path.relative_to(folder.path)): path.stat().st_mtime_ns for path in paths if path.is_file()}
+
+
+def upload_files(folder: RunFolder, claim: Claim) -> None:
+    """Upload the files that have changed, except for checkpoints."""
+
+    def upload(name: str) -> None:
+        claim.check()
+        path = folder.path / name
+        with path.open("rb") as file:
+            (claim.url / name).write_chunks(iter(partial(file.read, PART_BYTES), b""), path.stat().st_size)
+
+    for name, modified in _modification_times(folder).items():
+        if claim.synced.get(name) != modified:
+            claim.url.retry(partial(upload, name))
+            claim.synced[name] = modified
