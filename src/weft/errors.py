@@ -31,6 +31,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from weft.utils.safe_text import sanitize
+from weft.utils.urls import is_url
 
 
 class WeftError(Exception):
@@ -249,3 +250,14 @@ def from_wire(data: dict[str, Any]) -> WeftError:
             return kind(data["message"], tuple(data.get("ranks", ())))
         return kind(data["message"])
     return WeftError(f"{data['kind']}: {data['message']}")
+
+
+def reject_urls(**paths: object) -> None:
+    """Raise ConfigError if one of the named ``paths`` is a URL. Call this before making a path absolute."""
+    for name, path in paths.items():
+        if is_url(path):
+            scheme = str(path).partition(":")[0]  # the rest may contain credentials
+            raise ConfigError(
+                f"{name}={scheme}://... is a URL, but only a local path is supported here. Use a path on this "
+                "machine, and copy the files to or from the URL yourself."
+            )

@@ -17,7 +17,7 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from weft.errors import ConfigError, Incompatible, WeftError
+from weft.errors import ConfigError, Incompatible, WeftError, reject_urls
 from weft.job.task_loading import check_task
 from weft.patterns.federated.deployed import check_deployable, quorum_of
 from weft.patterns.federated.pattern import Federated
@@ -52,6 +52,7 @@ class _Settings:
     wait_s: float = 3600.0
 
     def __post_init__(self) -> None:
+        reject_urls(output=self.output)
         if not self.sites or len({*self.sites}) < len(self.sites):
             raise ConfigError(f"sites={self.sites} is invalid. List the name of each site once.")
         for name in ("batch", "seed", "quorum", "eval_every"):

@@ -13,6 +13,7 @@ from weft.cli.arguments import (
     RunArgument,
 )
 from weft.cli.console import echo, print_json
+from weft.errors import reject_urls
 from weft.storage.run_folder import EVENTS, RunFolder
 
 
@@ -62,6 +63,7 @@ def export(
     json_: Json = False,
 ) -> None:
     """Export a model for plain PyTorch or Hugging Face."""
+    reject_urls(output=output)
     RunFolder.open(run_dir)  # fail before the slow torch import
     from weft.finished_run.model_export import export as write
 
@@ -119,6 +121,7 @@ def trace(
     from weft.report.trace import merge
     from weft.storage.run_folder import SPANS, TRACE
 
+    reject_urls(out=out)
     folder = RunFolder.open(run_dir, EVENTS, SPANS)
     echo(merge(folder.path / SPANS, out or folder.outputs / TRACE, read_events(folder.events)))
 

@@ -7,9 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
-from weft.cli.arguments import Compress, Json, PatternSettings, RunDir, TaskArgument, TaskSettings, Verbose
+from weft.cli.arguments import Compress, Json, PatternSettings, TaskArgument, TaskSettings, Verbose
 from weft.cli.console import echo, open_terminal
 from weft.cli.training import open_run
+from weft.errors import reject_urls
 from weft.settings.run_settings import takes_settings
 
 SERVER_SETTINGS = (
@@ -33,7 +34,7 @@ def serve(
     wait: Annotated[float, typer.Option(help="Seconds to wait for a quorum of sites to connect.")] = 3600.0,
     compress: Compress = None,
     *,
-    run_dir: RunDir = None,
+    run_dir: Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")] = None,
     json_: Json = False,
     verbose: Verbose = False,
     **settings: Any,
@@ -44,6 +45,7 @@ def serve(
     """
     from weft import driver
 
+    reject_urls(roster=roster, key=key, run_dir=run_dir)
     own = {"roster": roster.absolute(), "key": key.absolute(), "listen": listen, "quorum": quorum}
     own |= {"timeout_s": timeout, "wait_s": wait}
     o = [*o, *(f"sites.{name}={value}" for name, value in own.items()), *[f"compress={compress}"] * bool(compress)]

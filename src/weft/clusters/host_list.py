@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from weft.errors import ConfigError, Incompatible
+from weft.errors import ConfigError, Incompatible, reject_urls
 
 ENTRY = re.compile(r"(?P<name>\w[\w.@-]{0,252})(?:(?::|\s+slots=)(?P<slots>\d{1,4}))?", re.ASCII)
 MAX_FILE_BYTES = 1 << 20
@@ -39,6 +39,7 @@ def format_hosts(hosts: Mapping[str, int]) -> str:
 
 
 def _read(path: Path) -> str:
+    reject_urls(hosts=path)
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)

@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 from typing import cast
 
-from weft.errors import ConfigError
+from weft.errors import ConfigError, reject_urls
 from weft.machine.descriptors import wait_ready
 from weft.machine.linux import descriptor_path, memory_file
 
@@ -34,6 +34,7 @@ def make_key(path: Path, name: str | None = None) -> None:
 
     With a ``name``, the key belongs to one site or server, and its certificate is also written to a .pub file.
     """
+    reject_urls(file=path)
     secret = new_key(name)
     try:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -120,6 +121,7 @@ def context_of(path: str, server_side: bool) -> ssl.SSLContext:
     Raises:
         ConfigError: If the file cannot be read or is not a valid key file.
     """
+    reject_urls(key=path)
     context = _PinnedContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

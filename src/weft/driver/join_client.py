@@ -30,7 +30,7 @@ from weft.driver.supervision.join_listener import (
     reply_and_close,
 )
 from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice, Reservation
-from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
+from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire, reject_urls
 from weft.job.references import make_task_ref
 from weft.job.validation import join_address
 from weft.report.lines import LineBuffer
@@ -98,6 +98,7 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
+    reject_urls(key=key)
     redirector = JoinRedirector(join_at, key, say)
     with contextlib.closing(redirector), pick_cluster("local").open(PRELOAD) as session, interrupts:
         try:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from weft.errors import CheckpointError, ConfigError, UnknownName
+from weft.errors import CheckpointError, ConfigError, UnknownName, reject_urls
 from weft.finished_run.huggingface_export import FolderWriter, described_models
 from weft.finished_run.tensor_files import check_dense, write_safetensors, write_torch
 from weft.job.trained_model import best_step, check_model_complete, pick_checkpoint, stored_model
@@ -81,6 +81,7 @@ def export(
         raise UnknownName.of("format", to, FORMATS)
     if best and step is not None:
         raise ConfigError(f"best=True and step={step} both select the checkpoint to export. Use only one of them.")
+    reject_urls(output=output)
     folder = RunFolder.open(run_dir)
     path = Path(output) if output is not None else folder.outputs / FORMATS[to]
     check_output(path, is_folder=to == "huggingface", force=force)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from weft import tasks
 from weft.config import TaskRef
-from weft.errors import ConfigError, TaskError, UnknownName
+from weft.errors import ConfigError, TaskError, UnknownName, reject_urls
 from weft.job.task_pickling import pickled
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -67,6 +67,7 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
     # Anything else names a class in a file or module.
     from weft.job.task_loading import check_file, find_class
 
+    reject_urls(task=task)
     if task.endswith(":") or ":" not in task:
         task = find_class(task) or unknown_task(task)
     place, _, name = task.rpartition(":")

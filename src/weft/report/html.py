@@ -11,7 +11,7 @@ import msgspec
 from markupsafe import Markup, escape
 
 from weft.config import Config
-from weft.errors import RunFolderError
+from weft.errors import RunFolderError, reject_urls
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_count, format_members, format_metric, format_seconds
@@ -48,6 +48,7 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
 
     Raise RunFolderError if ``run_dir`` holds no run or the report cannot be written.
     """
+    reject_urls(out=out)
     folder = RunFolder.open(run_dir, EVENTS)
     target = out or folder.outputs / REPORT
     page = render(folder)

@@ -57,7 +57,8 @@ def attach(
         run = weft.attach()
         model, optimizer, loader = run.prepare(model, optimizer, loader)
     """
-    process, asked = this_process(), request_of(pattern, pattern_options, run_dir, track, deadline_s, keep)
+    asked = request_of(pattern, pattern_options, run_dir, track, deadline_s, keep)
+    process = this_process()
     if isinstance(run := process.run, AttachedRun):
         if not run.finished and asked in (ScriptRequest(), process.asked):
             return run
@@ -118,13 +119,13 @@ def patch_ddp(
         weft.patch_ddp(weft.LocalSGD(every=20))
         trainer.train()
     """
+    asked = request_of(pattern, pattern_options, run_dir, track, deadline_s)
     process = this_process()
     if process.run is not None:
         raise ConfigError(
             "weft.patch_ddp() was called twice, after weft.attach(), or after training began. Call it once, at the top "
             "of the script."
         )
-    asked = request_of(pattern, pattern_options, run_dir, track, deadline_s)
     rendezvous, link, recorder = connect(process, asked, insecure, "weft.patch_ddp")
     process.run = DDPRun(process, rendezvous, recorder, link)
     intercept(process)

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from weft.errors import ConfigError
+from weft.errors import ConfigError, reject_urls
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import assignments, weft_command
 
@@ -25,6 +25,9 @@ class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     track: str | None = None
     keep: int | None = None
     deadline_s: float | None = None
+
+    def __post_init__(self) -> None:
+        reject_urls(run_dir=self.run_dir)
 
     def merged(self, other: ScriptRequest, where: str) -> ScriptRequest:
         """Combine these settings with ``other``, and raise ConfigError if they conflict.

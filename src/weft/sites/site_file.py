@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from weft.errors import ConfigError, UnknownName
+from weft.errors import ConfigError, UnknownName, reject_urls
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.accounting import Budget
 from weft.settings.options import check_positive, construct
@@ -65,6 +65,7 @@ class SiteFile:
     @classmethod
     def read(cls, path: Path) -> SiteFile:
         """Read and validate the file. Raise ConfigError if it is invalid."""
+        reject_urls(file=path)
         try:
             with path.open("rb") as file:
                 data = file.read(MAX_BYTES + 1)
@@ -83,6 +84,7 @@ class SiteFile:
                     f"{key} = {str(value).lower()} in {path.name} is invalid. No key takes true or false."
                 )
             if key in PATHS and isinstance(value, str):
+                reject_urls(**{key: value})
                 table[key] = os.path.expanduser(value)
         # The state follows the key, so that a copy of this file does not get a fresh privacy budget.
         state = f"{os.path.splitext(str(table.get('key') or path.name))[0]}.state"

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from weft.config import Config
-from weft.errors import ConfigError, Incompatible
+from weft.errors import ConfigError, Incompatible, reject_urls
 from weft.patterns.aspects import CostModel, OptionResolver, Workload
 from weft.patterns.base import Role
 from weft.patterns.facts import Facts
@@ -52,6 +52,7 @@ class Sites:
     run: str = ""  # a random ID, by which sites recognize the run after the server restarts
 
     def __post_init__(self) -> None:
+        reject_urls(roster=self.roster, key=self.key)
         if self.quorum < 0:
             raise ConfigError(f"quorum={self.quorum} is invalid. Use a number of sites, or 0 for a majority.")
         for name, seconds in (("timeout", self.timeout_s), ("wait", self.wait_s)):

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from weft.errors import ConfigError
+from weft.errors import ConfigError, reject_urls
 from weft.patterns.gossip.base_graph import ROUNDING, Matrix, Partners, base_rounds
 from weft.patterns.gossip.edge_list import FILE, Edge, read_edges
 
@@ -87,6 +87,7 @@ def usages() -> list[str]:
 def parse(text: str) -> GraphSpec:
     kind, _, rest = text.partition(":")
     if kind == FILE and rest:
+        reject_urls(graph=rest)
         return GraphSpec(FILE, path=rest)
     if kind not in KINDS:
         raise ConfigError(f"graph={text!r} is unknown. Use one of {', '.join(usages())}.")

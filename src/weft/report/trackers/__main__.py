@@ -9,6 +9,7 @@ import traceback
 
 import msgspec
 
+from weft.errors import reject_urls
 from weft.machine.child_processes import survive_sigterm
 from weft.machine.descriptors import wait_ready
 from weft.machine.linux import die_with_parent
@@ -51,6 +52,7 @@ def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
 
 def upload_after_run(tracker: str, run_dir: str) -> int:
     try:
+        reject_urls(run=run_dir)
         folder = RunFolder.open(run_dir)
         with folder.locked():
             status = History(events_of(folder)).status or "failed"

@@ -14,7 +14,16 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
-from weft.errors import CheckpointError, ConfigError, DataError, DeadlineExceeded, Incompatible, UnknownName, WeftError
+from weft.errors import (
+    CheckpointError,
+    ConfigError,
+    DataError,
+    DeadlineExceeded,
+    Incompatible,
+    UnknownName,
+    WeftError,
+    reject_urls,
+)
 from weft.scripts.attached import checkpoints
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.loader import PreparedLoader
@@ -435,6 +444,7 @@ class AttachedRun:
         Example:
             first_epoch = run.load().get("epoch", 0)
         """
+        reject_urls(run_dir=run_dir)
         self._lockstep.agree(Call.LOAD)
         folder = self._recorder.folder if run_dir is None else RunFolder.open(run_dir)
         if folder.path.resolve() != self.run_dir.resolve():

@@ -11,7 +11,7 @@ import msgspec
 from weft.clusters import under_torchrun
 from weft.clusters.interrupts import Interrupts
 from weft.config import Config
-from weft.errors import ConfigError, Incompatible
+from weft.errors import ConfigError, Incompatible, reject_urls
 from weft.job import validation
 from weft.report.trackers import check_trackers
 from weft.resilience.checkpoint import list_checkpoints
@@ -31,6 +31,7 @@ def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
             "to torchrun or srun directly, add a call to weft.patch_ddp() or weft.attach(), and select its pattern "
             f'with an environment variable, such as {PATTERN}="localsgd every=10".'
         )
+    reject_urls(script=spec.command[0])
     if not spec.is_module and not Path(spec.command[0]).is_file():
         raise ConfigError(
             f"There is no script {spec.command[0]!r}. Pass a Python file, or -m and a module name. To train a "

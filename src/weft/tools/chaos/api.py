@@ -20,7 +20,7 @@ from weft.driver.launch import new_name
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import open_cluster
 from weft.driver.unknown_arguments import explains_unknown_arguments
-from weft.errors import ConfigError, Interrupted, UnknownName, WeftError
+from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.exporters import SilentObserver
@@ -93,6 +93,7 @@ def chaos(
         >>> assert result.passed, result.verdict
     """
     settings = {name: value for name, value in locals().items() if name in CHAOS_SETTINGS}
+    reject_urls(run_dir=run_dir)
     settings["workers"] = 2 if workers is None and not hosts else workers
     kinds = [kind.strip() for kind in faults.split(",")] if isinstance(faults, str) else list(faults)
     for kind in kinds or [""]:

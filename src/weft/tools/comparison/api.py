@@ -12,7 +12,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.virtual_hosts import why_not
 from weft.config import COMPARISON_SETTINGS
 from weft.driver.unknown_arguments import explains_unknown_arguments
-from weft.errors import ConfigError, Incompatible, Interrupted
+from weft.errors import ConfigError, Incompatible, Interrupted, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.scripts.launch.trials import is_script, reject_task_settings
@@ -109,6 +109,7 @@ def compare(
     given = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and name != "workers"}
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
+    reject_urls(task=task, run_dir=run_dir)
     if rounds < 0:
         raise ConfigError(
             f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "

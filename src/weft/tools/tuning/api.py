@@ -17,7 +17,7 @@ import optuna
 
 from weft.clusters.interrupts import Interrupts
 from weft.config import COMPARISON_SETTINGS
-from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
+from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
@@ -113,6 +113,7 @@ def tune(
         >>> print(study.command(study.best))
     """
     settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
+    reject_urls(task=task, run_dir=run_dir)
     watcher = watcher or SearchWatcher()
     counts = _checked_counts(trials, seeds, parallel, show)
     if isinstance(pattern, Pattern):
@@ -190,6 +191,7 @@ def _open(
             "trials, so remove --run-dir."
         )
     else:
+        reject_urls(study=study)
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         path = Path(study or run_dir or f"runs/tune-{Path(request.task.rpartition(':')[2]).stem}-{when}").absolute()
         storage = Storage(path.parent if path.name == JOURNAL else path)

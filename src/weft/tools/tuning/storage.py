@@ -212,7 +212,8 @@ class Storage:
                 why = TOO_DEEP
             if self.url:
                 raise ConfigError(
-                    f"Cannot use the database {self.shown} ({why}). Check the URL, and that its driver is installed."
+                    f"Cannot use the database {self.shown} ({why}). Check the URL, and that its driver is installed. "
+                    "A study needs an SQL database or a local folder."
                     + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
                 ) from None  # the driver's error may quote the password
             raise RunFolderError(
