@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from typing import TYPE_CHECKING, Annotated
@@ -114,9 +113,10 @@ def data_option(data: str) -> str:
 
     A missing file is reported here, before the slow import of the task.
     """
+    from weft.data.remote import absolute
     from weft.data.shards import check_files_exist
 
-    path = os.path.abspath(data)  # the run may be resumed from another directory
+    path = absolute(data)  # the run may be resumed from another directory
     check_files_exist(path)
     return f"data={path}"
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from weft.data.partition import Indices
+from weft.data.remote import file_size
 from weft.data.tables.column_types import ERROR_PREFIX, ColumnTypes, TextColumns
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO, is_valid, not_utf8
@@ -57,7 +57,7 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     counts: list[int]  # (parts,)
     content: Content | None = None
     table: dict[str, Any] = {}
-    checksums: str | None = None  # with mirrors, 8 hex digits per block, which take the place of ``mtime_ns``
+    checksums: str | None = None  # in place of ``mtime_ns``: 8 hex digits per block, or an object's version
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -80,8 +80,8 @@ class LoadedPart(Protocol):
 class Format(ABC):
     """Base class for scanning and reading one kind of file.
 
-    The caller opens the files. Invalid content raises a ``DataError`` that names the file. With mirrors, the file
-    that ``plain`` and ``read`` receive has no file descriptor.
+    The caller opens the files. Invalid content raises a ``DataError`` that names the file. With mirrors or URLs,
+    the file that ``plain`` and ``read`` receive has no file descriptor.
     """
 
     name: ClassVar[str]
@@ -142,7 +142,7 @@ class Npy(Format):
     name = "npy"
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        size = os.fstat(file.fileno()).st_size
+        size = file_size(file)
         try:
             version = np.lib.format.read_magic(file)
             if version not in ((1, 0), (2, 0)):
@@ -222,7 +222,7 @@ class Windows(Format):
             check_no_sheet(content, path)
             file = plain(file, path, content)
             begin = text_start(file)
-        size = os.fstat(file.fileno()).st_size
+        size = file_size(file)
         end = self.end(size) if self.end else size
         check_length(self.size, most, path, "a window")
         num = max(0, (end - begin - self.size) // self.stride + 1)
@@ -256,7 +256,7 @@ class Lines(Format):
         return replace(self, **given) if given else self
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        if os.fstat(file.fileno()).st_size == 0:
+        if file_size(file) == 0:
             return Scan({}, [0], [])
         content = identify(file, path, encoding=self.encoding)
         check_no_sheet(content, path)
@@ -476,7 +476,7 @@ class Parquet(_ColumnarFormat):
         rows, nbytes = np.array([stretch for group in sizes for stretch in group]).T
         row_bytes = math.ceil((nbytes / rows).max())
         check_length(row_bytes, most, path, "a row")
-        expansion = max(1.0, nbytes.sum() / os.fstat(file.fileno()).st_size)  # part_bytes refers to the file's size
+        expansion = max(1.0, nbytes.sum() / file_size(file))  # part_bytes refers to the file's size
         part_bytes = max(1, min(most, int(part_bytes * expansion)))
         ends = np.interp(np.arange(0, nbytes.sum(), part_bytes), np.cumsum([0, *nbytes]), np.cumsum([0, *rows]))
         counts = np.diff(np.unique(np.append(ends, rows.sum()).astype(np.int64))).tolist()

@@ -8,16 +8,21 @@ moment without affecting the records.
 from __future__ import annotations
 
 import glob
-import io
 import os
+import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from weft.data.formats import FileIndex, Scan
-from weft.errors import ConfigError, DataError
+from weft.data.remote import BlockFile, absolute, file_size, matching_objects, object_version, open_binary
+from weft.errors import BucketError, BucketUnavailable, ConfigError, DataError
+from weft.storage.bucket import BucketPath
+from weft.utils.urls import is_url
 
 BLOCK = 1 << 18  # bytes per checksum; stored indexes depend on this value
 DIFFERENT = "has the wrong content (checksum mismatch)"
@@ -27,13 +32,20 @@ Warn = Callable[[str], None]
 
 
 def as_list(paths: Paths) -> list[str]:
-    return [os.fspath(path) for path in ([paths] if isinstance(paths, (str, Path)) else paths)]
+    given = map(os.fspath, [paths] if isinstance(paths, (str, Path)) else paths)
+    return [absolute(path) if is_url(path) else path for path in given]  # rejects passwords
 
 
 def split_root(paths: Sequence[str]) -> tuple[str, list[str]]:
     """Return the deepest folder without wildcards that contains all ``paths``, and the paths relative to it."""
-    fixed = [takewhile(lambda part: not glob.has_magic(part), Path(path).parent.parts) for path in paths]
-    root = os.path.commonpath([os.path.abspath(Path(*parts)) for parts in fixed])
+    if any(map(is_url, paths)):
+        common = re.split(r"[*?[]", os.path.commonprefix(paths))[0]  # noqa: RUF071, commonpath removes "//"
+        root = os.path.dirname(common)
+        if not root:
+            raise ConfigError("Shards: with mirrors, paths cannot mix stores and local files. Use one location.")
+    else:
+        fixed = [takewhile(lambda part: not glob.has_magic(part), Path(path).parent.parts) for path in paths]
+        root = os.path.commonpath([os.path.abspath(Path(*parts)) for parts in fixed])
     return root, [os.path.relpath(path, root) for path in paths]
 
 
@@ -47,7 +59,7 @@ class Locations:
             if mirror and split_root(mirror)[1] == self.patterns:
                 folder = split_root(mirror)[0]
             elif len(mirror) == 1 and not set(mirror[0]) & set("*?") and not os.path.isfile(mirror[0]):
-                folder = os.path.abspath(mirror[0])
+                folder = absolute(mirror[0])
             else:
                 raise ConfigError(
                     f"Shards: the mirror {mirror} does not name the same files as paths, such as {self.patterns[0]!r}. "
@@ -62,17 +74,19 @@ class Locations:
         pattern = self.patterns[number]
         names = {pattern}
         if glob.has_magic(pattern) and not any(os.path.exists(os.path.join(root, pattern)) for root in self.roots):
-            names = {
-                name
-                for root in self.roots
-                for name in glob.glob(pattern, root_dir=root, recursive=True)
-                if os.path.isfile(os.path.join(root, name))
-            }
+            names = {name for root in self.roots for name in _matches(root, pattern)}
         return [os.path.join(self.roots[0], name) for name in sorted(names)]
 
     def copies(self, path: str) -> list[str]:
         """Return the path in every location of a file in the first one."""
-        return [os.path.normpath(os.path.join(root, os.path.relpath(path, self.roots[0]))) for root in self.roots]
+        return [absolute(os.path.join(root, os.path.relpath(path, self.roots[0]))) for root in self.roots]
+
+
+def _matches(root: str, pattern: str) -> Iterable[str]:
+    if is_url(root):
+        return matching_objects(BucketPath.parse(root), pattern)
+    names = glob.glob(pattern, root_dir=root, recursive=True)
+    return [name for name in names if os.path.isfile(os.path.join(root, name))]
 
 
 def scan_copies(
@@ -82,21 +96,28 @@ def scan_copies(
 
     More than half of the copies must have the same content. A copy that ``scan`` rejects does not count, unless it is
     longer than the valid ones, which could then be truncated. The entry has the first path and no modification time, so
-    it does not depend on which copies are intact.
+    it does not depend on which copies are intact. Objects that all have the same ETag are not read to compare them.
     """
+    tags = set()
+    for copy in copies:
+        with suppress(OSError), open_binary(copy) as file:
+            tags.add(object_version(file))
+
     problems: dict[str, str] = {}
     versions: dict[str, tuple[int, str]] = {}  # size and checksums, by copy
     scans: dict[tuple[int, str], Scan] = {}
     for copy in copies:
         try:
-            with open(copy, "rb") as file:
-                before = os.fstat(file.fileno())
-                checksums = "".join(map(checksum, iter(lambda: file.read(BLOCK), b"")))
-                version = versions[copy] = file.tell(), checksums
+            with open_binary(copy) as file:
+                before = _stamp(file)
+                checksums = object_version(file)
+                if not checksums or len(tags) > 1:
+                    checksums = "".join(map(checksum, iter(lambda: file.read(BLOCK), b"")))
+                version = versions[copy] = file_size(file), checksums
                 if version not in scans:
                     file.seek(0)
                     scanned = scan(file, copy)
-                    if os.fstat(file.fileno()).st_mtime_ns != before.st_mtime_ns:
+                    if _stamp(file) != before:
                         raise DataError(f"{copy} was modified during the scan. Wait until it is complete.")
                     scans[version] = scanned
         except Exception as error:  # parsers raise many types of errors on corrupt input
@@ -127,7 +148,7 @@ def scan_copies(
     return good, scanned, scanned.entry(copies[0], size, 0, checksums)
 
 
-class MirroredFile(io.RawIOBase):
+class MirroredFile(BlockFile):
     """A read-only file that takes each block from the first copy in which it matches the checksum in ``entry``.
 
     ``failed`` holds the copies that have been reported to ``warn``, and is updated in place. They are tried last.
@@ -135,58 +156,53 @@ class MirroredFile(io.RawIOBase):
 
     def __init__(self, entry: FileIndex, copies: Sequence[str], failed: set[str], warn: Warn) -> None:
         self.entry, self.copies, self.failed, self.warn = entry, copies, failed, warn
-        self._position, self._number, self._block = 0, -1, b""
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        position = offset + (0, self._position, self.entry.size)[whence]
-        if position < 0:
-            raise OSError(f"Cannot seek to position {position}.")  # zipfile relies on this in short files
-        self._position = position
-        return position
-
-    def readinto(self, buffer: Any) -> int:
-        if self._position >= self.entry.size:
-            return 0
-        number, begin = divmod(self._position, BLOCK)
-        if number != self._number:
-            self._number, self._block = number, self._load(number)
-        data = memoryview(self._block)[begin : begin + len(buffer)]
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)
+        self._open = cache(lambda copy: self._resources.enter_context(open_binary(copy, retry=False)))
+        super().__init__(entry.size, BLOCK)
 
     def _load(self, number: int) -> bytes:
+        attempt = partial(self._try_copies, number)
+        # The watchdog lets a worker wait inside ``retry``.
+        return BucketPath(self.entry.path).retry(attempt) if any(map(is_url, self.copies)) else attempt()
+
+    def _try_copies(self, number: int) -> bytes:
         problems: dict[str, str] = {}
+        outage = None
+        expected = self.entry.checksums
+        assert expected
         for copy in sorted(self.copies, key=self.failed.__contains__):
             try:
-                with open(copy, "rb") as file:  # not a memory map, which raises SIGBUS if the file is truncated
-                    file.seek(number * BLOCK)
-                    block, size = file.read(BLOCK), os.fstat(file.fileno()).st_size
-            except OSError as error:
+                file = self._open(copy)  # not a memory map, which raises SIGBUS if the file is truncated
+                file.seek(number * BLOCK)
+                block = file.read(BLOCK)
+                size = file_size(file)
+            except (OSError, BucketError) as error:
                 problems[copy] = _unreadable(error)
+                if isinstance(error, BucketUnavailable):
+                    outage = error
                 continue
-            if size == self.entry.size and (self.entry.checksums or "").startswith(checksum(block), 8 * number):
+            is_intact = object_version(file) == expected or expected.startswith(checksum(block), 8 * number)
+            if size == self.size and is_intact:
                 for bad, problem in problems.items():
                     if bad not in self.failed:
                         self.failed.add(bad)
                         self.warn(_warning(bad, problem, copy))
                 return block
             problems[copy] = _wrong_size(size, self.entry.size) or DIFFERENT
-        raise _no_copy_error(self.copies, problems)
+        if outage:
+            self.warn(f"{outage} Waiting for the data.")
+        raise outage or _no_copy_error(self.copies, problems)
+
+
+def _stamp(file: BinaryIO) -> object:
+    return object_version(file) or os.fstat(file.fileno()).st_mtime_ns
 
 
 def checksum(data: bytes) -> str:
     return f"{zlib.crc32(data):08x}"
 
 
-def _unreadable(error: OSError) -> str:
-    return f"cannot be read: {error.strerror or error}"
+def _unreadable(error: Exception) -> str:
+    return f"cannot be read: {getattr(error, 'strerror', None) or error}".rstrip(".")
 
 
 def _wrong_size(size: int, expected: int) -> str:

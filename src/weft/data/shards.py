@@ -13,7 +13,7 @@ import os
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -24,11 +24,13 @@ import numpy as np
 from weft.data.formats import BY_SUFFIX, FileIndex, Format, LoadedPart, Scan
 from weft.data.mirrors import Locations, MirroredFile, Paths, Warn, as_list, scan_copies
 from weft.data.partition import Indices
+from weft.data.remote import absolute, file_size
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO
 from weft.data.tables.files import open_file, uncompressed_name
 from weft.data.tables.layout import TableOptions
-from weft.errors import ConfigError, DataError
+from weft.errors import BucketUnavailable, ConfigError, DataError
+from weft.utils.urls import is_url
 
 GROUP = 16  # number of parts that are held in memory and shuffled together
 MB = 1 << 20
@@ -83,10 +85,10 @@ class Shards:
     a ``DataError`` that names the option to set or the line to fix.
 
     Args:
-        paths: A file, a glob, or an iterable of them.
+        paths: A file, a glob, or an iterable of them. Each can be a URL, such as ``"s3://bucket/*.parquet"``.
         mirrors: Other copies of the dataset, which are read when a file is missing, unreadable or corrupt. Each is a
             copy of the deepest folder that contains all ``paths``. Pass that folder, or the same glob or file list in
-            it. The scan reads every copy in full, to compare them.
+            it. The scan reads every copy in full to compare them, unless all are objects with the same ETag.
         format: A format from ``weft.data.formats``. By default, it is chosen by the suffix, such as ``.npy``, ``.csv``,
             ``.parquet``, ``.txt`` or ``.jsonl``.
         transform: Function that turns one record into an example. The task's ``collate`` batches the examples.
@@ -168,16 +170,16 @@ class Shards:
         for number, path in enumerate(self.paths):
             if self.locations:
                 some = self.locations.expand(number)
+            elif is_url(path):
+                some = Locations([path], []).expand(0)
             else:
                 is_glob = glob.has_magic(path) and not os.path.exists(path)
                 some = sorted(filter(os.path.isfile, glob.glob(path, recursive=True))) if is_glob else [path]
             if not some:
                 also = f", nor in {' or '.join(self.locations.roots[1:])}" if self.locations else ""
-                raise DataError(
-                    f"No file matches {path!r} (working directory: {os.getcwd()}){also}. Fix the glob, or create the "
-                    "files."
-                )
-            found += [os.path.abspath(one) for one in some]
+                hint = "does the bucket exist?" if is_url(path) else f"working directory: {os.getcwd()}"
+                raise DataError(f"No file matches {path!r} ({hint}){also}. Fix the glob, or create the files.")
+            found += map(absolute, some)
         every = [copy for path in found for copy in self._copies(path)]  # a recursive glob may reach into a mirror
         if len(set(every)) < len(every):
             twice = next(path for path in every if every.count(path) > 1)
@@ -205,7 +207,7 @@ class Shards:
         """
         paths = self.files()
         scans: Iterable[tuple[str, Scan, FileIndex]]
-        if self.locations or checksums:
+        if self.locations or checksums or any(map(is_url, paths)):
             scans = [scan_copies(self._copies(path), self._scan_open, warn) for path in paths]
             format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
         else:
@@ -231,7 +233,7 @@ class Shards:
     def _scan_open(self, file: BinaryIO, path: str) -> Scan:
         most = max(1, self.buffer_bytes // GROUP)
         # Aim for two parts per shard, so that there are enough wherever the record boundaries fall.
-        part_bytes = max(1, min(most, os.fstat(file.fileno()).st_size // (2 * self.split)))
+        part_bytes = max(1, min(most, file_size(file) // (2 * self.split)))
         return self._format([path]).scan(file, path, part_bytes, most)
 
     def same(self, known: Index, warn: Warn = warnings.warn) -> Index:
@@ -301,7 +303,8 @@ class Shards:
     def _open(self, entry: FileIndex, failed: set[str], warn: Warn) -> Iterator[BinaryIO]:
         """Open a file with the content that it had when it was scanned, or raise a DataError."""
         if entry.checksums is not None:
-            yield io.BufferedReader(MirroredFile(entry, self._copies(entry.path), failed, warn))
+            with io.BufferedReader(MirroredFile(entry, self._copies(entry.path), failed, warn)) as mirrored:
+                yield mirrored
             return
         with open_file(entry.path) as file:
             check_unchanged(file, entry)
@@ -337,7 +340,9 @@ class Reader:
     """
 
     def __init__(self, shards: Shards, index: Index, warn: Warn = warnings.warn) -> None:
-        self.shards, self.index, self.warn = shards, index, warn
+        self.shards = shards
+        self.index = index
+        self.warn = warn
         self._failed: set[str] = set()
         if index.has_checksums and shards.format is None:  # the first copy of a ZIP archive may not be readable
             self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._options)
@@ -404,20 +409,21 @@ class Reader:
             self._blocks.popitem(last=False)
         which = int(np.searchsorted(self._file_first, part, side="right")) - 1
         entry = self.index.files[which]
-        with self.shards._open(entry, self._failed, self.warn) as file:
-            plain = self._unpacked.get((os.getpid(), entry.path)) or self.format.plain(file, entry)
-            if plain is not file:
-                self._unpacked[os.getpid(), entry.path] = plain
-            block = self.format.read(plain, entry, part - int(self._file_first[which]), self.index.schema)
-        self._blocks[part] = block
-        return block
+        while part not in self._blocks:  # an outage may last longer than the retries
+            with suppress(BucketUnavailable), self.shards._open(entry, self._failed, self.warn) as file:
+                plain = self._unpacked.get((os.getpid(), entry.path)) or self.format.plain(file, entry)
+                if plain is not file:
+                    self._unpacked[os.getpid(), entry.path] = plain
+                number = part - int(self._file_first[which])
+                self._blocks[part] = self.format.read(plain, entry, number, self.index.schema)
+        return self._blocks[part]
 
 
 def check_files_exist(paths: str) -> None:
     """Raise DataError if a file is missing or a glob matches nothing, so that a run can fail before it starts."""
-    for path in Shards(paths).files():
-        if not os.path.exists(path):
-            open_file(path)
+    path = Shards(paths).files()[0]  # the matches of a glob all exist
+    if not os.path.exists(path):
+        open_file(path).close()
 
 
 def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:

@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from weft.errors import ConfigError
+from weft.utils.urls import is_url
+
 
 class BuiltinTask(NamedTuple):
     """A registry entry for a built-in task.
@@ -79,6 +82,8 @@ TASKS: dict[str, BuiltinTask] = {
 def check_file(task: str, options: Mapping[str, Any]) -> None:
     """Raise DataError if a built-in task's data file is missing, so that the run fails before any slow setup."""
     file = str(options.get(TASKS[task].file, "none")) if task in TASKS else "none"
+    if is_url(file) and task != "text":
+        raise ConfigError(f"The task {task} cannot read a URL. Download the file, and pass its path.")
     if file != "none":
         from weft.data.shards import check_files_exist
 

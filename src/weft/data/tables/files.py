@@ -28,9 +28,11 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
+from weft.data.remote import open_binary
 from weft.data.tables.encodings import AUTO, check_encoding, is_surely_utf8, marked_encoding, not_utf8, unless_utf8
 from weft.data.tables.foreign_tables import as_csv
 from weft.errors import ConfigError, DataError
+from weft.utils.urls import is_url
 
 CHUNK = 1 << 20  # bytes read at a time
 RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
@@ -86,7 +88,7 @@ class Content(msgspec.Struct, frozen=True, omit_defaults=True):
 def open_file(path: str) -> BinaryIO:
     """Open a file for binary reading, or raise a DataError with the cause and a remedy."""
     try:
-        return open(path, "rb")
+        return open_binary(path)
     except OSError as error:
         cure = f"Check the path and its permissions{_near(path) if isinstance(error, FileNotFoundError) else ''}."
         if os.path.isdir(path):
@@ -274,7 +276,7 @@ def uncompressed_name(path: str) -> str:
     stem, suffix = os.path.splitext(path)
     if suffix.lower() not in COMPRESSION_SUFFIXES:
         return path
-    if suffix.lower() == ".zip" and os.path.isfile(path):
+    if suffix.lower() == ".zip" and (is_url(path) or os.path.isfile(path)):
         with open_file(path) as file:
             if zipfile.is_zipfile(file):
                 return _only_member(zipfile.ZipFile(file), path)
