@@ -32,7 +32,7 @@ Warn = Callable[[str], None]
 
 
 def as_list(paths: Paths) -> list[str]:
-    given = map(os.fspath, [paths] if isinstance(paths, (str, Path)) else paths)
+    given = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, Path)) else paths)]
     return [absolute(path) if is_url(path) else path for path in given]  # rejects passwords
 
 

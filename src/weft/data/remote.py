@@ -77,6 +77,8 @@ class BlockFile(io.RawIOBase):
 class RemoteFile(BlockFile):
     """The version of an object that existed when it was opened. Without ``retry``, the caller repeats failed reads."""
 
+    version: str
+
     def __init__(self, url: str, retry: bool) -> None:
         self.path = BucketPath.parse(url)
         self._call: Any = self.path.retry if retry else lambda work: work()
