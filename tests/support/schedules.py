@@ -1,9 +1,10 @@
-"""Hypothesis strategies for pipeline schedules."""
+"""Hypothesis strategies and costs for pipeline schedules."""
 
 from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import (
     SCHEDULES,
     Program,
@@ -20,3 +21,7 @@ def programs() -> st.SearchStrategy[Program]:
         )
 
     return st.sampled_from(SCHEDULES).flatmap(of)
+
+
+def in_equal_chunks(stages: list[Cost], chunks: int) -> list[list[Cost]]:
+    return [[cost.part(1 / chunks) for cost in stages]] * chunks

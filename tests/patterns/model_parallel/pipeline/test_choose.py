@@ -75,9 +75,9 @@ def test_memory_may_ask_for_another_cut() -> None:
     """1f1b holds 4 microbatches on rank 0 and one on rank 3, which can take blocks from it."""
     free = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"])[0]
     tight = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"], memory_bytes=1e9)[0]
-    assert [len(stage) for stage in free.partition.stages] == [6, 6, 6, 6]
+    assert [len(stage) for stage in free.partition] == [6, 6, 6, 6]
     assert tight.fits
-    assert len(tight.partition.stages[0]) == 5
+    assert len(tight.partition[0]) == 5
     assert tight.step_s > free.step_s
 
 

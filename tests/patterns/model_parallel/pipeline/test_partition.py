@@ -13,7 +13,7 @@ from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, total
-from weft.patterns.model_parallel.pipeline.schedule.partition import Partition, partition
+from weft.patterns.model_parallel.pipeline.schedule.partition import partition
 from weft.patterns.model_parallel.pipeline.schedule.schedules import place
 
 NUMBERS = st.sampled_from([0.0, 1.0, 2.0, 3.0, 0.1, 7.5])
@@ -58,15 +58,12 @@ def measured(
     }
 
 
-def agree(blocks: Sequence[Cost], found: Partition, ranks: Sequence[int], held: Sequence[int] = ()) -> None:
-    assert [k for stage in found.stages for k in stage] == list(range(len(blocks)))
-    assert all(found.stages)
-    seen = measured(blocks, found.stages, ranks, held)
-    assert found.pace_s == pytest.approx(seen["pace"])
-    assert found.slowest_rank_s == pytest.approx(seen["rank"])
-    assert found.slowest_stage_s == pytest.approx(seen["stage"])
-    assert found.cut_bytes == pytest.approx(seen["bytes"])
-    assert found.memory_bytes == pytest.approx(seen["memory"])
+def partitioned(blocks: Sequence[Cost], ranks: Sequence[int], **options: Any) -> dict[str, Any]:
+    """Return the stages that Weft chooses, with their independently measured costs."""
+    stages = partition(blocks, ranks, **options)
+    assert [k for stage in stages for k in stage] == list(range(len(blocks)))
+    assert all(stages)
+    return measured(blocks, stages, ranks, options.get("in_flight", ())) | {"stages": stages}
 
 
 @few_examples
@@ -76,12 +73,10 @@ def test_one_stage_on_a_rank_is_as_quick_as_any_cut_then_sends_least_then_holds_
 ) -> None:
     stages = data.draw(st.integers(1, len(blocks)))
     held = data.draw(st.lists(st.integers(1, 4), min_size=stages, max_size=stages))
-    found = partition(blocks, stages, in_flight=held)
-    agree(blocks, found, range(stages), held)
+    found = partitioned(blocks, range(stages), in_flight=held)
     ways = [measured(blocks, cut, range(stages), held) for cut in all_cuts(blocks, stages)]
     best = min((round(w["rank"], 6), w["bytes"], max(w["memory"])) for w in ways)
-    assert (round(found.slowest_rank_s, 6), found.cut_bytes, max(found.memory_bytes)) == pytest.approx(best)
-    assert not found.moved
+    assert (round(found["rank"], 6), found["bytes"], max(found["memory"])) == pytest.approx(best)
 
 
 @few_examples
@@ -95,12 +90,11 @@ def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     if not fit:
         least = min(max(w["memory"]) for w in ways)
         with pytest.raises(ConfigError, match=f"With the best partition, one rank still needs {least:g} B"):
-            partition(blocks, stages, memory_bytes=allowed)
+            partitioned(blocks, range(stages), memory_bytes=allowed)
         return
-    found = partition(blocks, stages, memory_bytes=allowed)
-    agree(blocks, found, range(stages))
-    assert found.slowest_rank_s == pytest.approx(min(w["rank"] for w in fit))
-    assert max(found.memory_bytes) <= allowed
+    found = partitioned(blocks, range(stages), memory_bytes=allowed)
+    assert found["rank"] == pytest.approx(min(w["rank"] for w in fit))
+    assert max(found["memory"]) <= allowed
 
 
 @pytest.mark.full
@@ -113,16 +107,14 @@ def test_several_stages_on_a_rank_have_the_quickest_pace_if_microbatches_are_man
     blocks: list[Cost], shape: tuple[Any, int, int]
 ) -> None:
     ranks = place(*shape)
-    found = partition(blocks, ranks, microbatches=10**6)
-    agree(blocks, found, ranks)
+    found = partitioned(blocks, ranks, microbatches=10**6)
     ways = [measured(blocks, cut, ranks) for cut in all_cuts(blocks, len(ranks))]
-    assert found.pace_s == pytest.approx(min(w["pace"] for w in ways), rel=1e-5)
-    few = partition(blocks, ranks, microbatches=1)
-    agree(blocks, few, ranks)
+    assert found["pace"] == pytest.approx(min(w["pace"] for w in ways), rel=1e-5)
+    few = partitioned(blocks, ranks, microbatches=1)
     for rated, m in ((found, 10**6), (few, 1)):
         step = [m * w["pace"] + (shape[1] - 1) * w["stage"] for w in ways]
         evenest = min((w["stage"], w["pace"]) for w in ways)
-        ours = m * rated.pace_s + (shape[1] - 1) * rated.slowest_stage_s
+        ours = m * rated["pace"] + (shape[1] - 1) * rated["stage"]
         assert min(step) * (1 - 1e-9) <= ours <= (m * evenest[1] + (shape[1] - 1) * evenest[0]) * (1 + 1e-6)
 
 
@@ -132,47 +124,46 @@ def test_several_stages_on_a_rank_have_the_quickest_pace_if_microbatches_are_man
 def test_several_stages_on_a_rank_within_memory(
     blocks: list[Cost], shape: tuple[Any, int, int], allowed: float
 ) -> None:
-    """Moving cuts does not always find the quickest; what it finds fits, and is said to be moved."""
+    """Moving cuts does not always find the quickest; what it finds fits."""
     ranks = place(*shape)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= allowed]
     if not fit:
         with pytest.raises(ConfigError, match="With the best partition found"):
-            partition(blocks, ranks, memory_bytes=allowed)
+            partitioned(blocks, ranks, memory_bytes=allowed)
         return
     try:
-        found = partition(blocks, ranks, memory_bytes=allowed)
+        found = partitioned(blocks, ranks, memory_bytes=allowed)
     except ConfigError:
         event("missed")
         return
-    agree(blocks, found, ranks)
-    assert max(found.memory_bytes) <= allowed
-    assert found.pace_s >= min(w["pace"] for w in fit) * (1 - 1e-9)
-    if not found.moved:
-        assert found == partition(blocks, ranks)
+    assert max(found["memory"]) <= allowed
+    assert found["pace"] >= min(w["pace"] for w in fit) * (1 - 1e-9)
+    if max(partitioned(blocks, ranks)["memory"]) <= allowed:
+        assert found == partitioned(blocks, ranks)
 
 
 def test_a_head_that_costs_as_three_blocks() -> None:
     head = Cost(forward_s=3, input_gradient_s=3, weight_gradient_s=3)
     embedding = Cost(forward_s=0.1, input_gradient_s=0, weight_gradient_s=0.1)
-    found = partition([embedding, *even(12), head], 4)
-    assert [len(stage) for stage in found.stages] == [4, 4, 4, 2]
-    assert found.slowest_rank_s == pytest.approx(12)
-    on_v = partition([embedding, *even(12), head], place("v", 2, 2))
-    assert on_v.slowest_rank_s == pytest.approx(24)
-    assert on_v.slowest_stage_s == pytest.approx(12), "even stages, where that costs no pace"
+    found = partitioned([embedding, *even(12), head], range(4))
+    assert [len(stage) for stage in found["stages"]] == [4, 4, 4, 2]
+    assert found["rank"] == pytest.approx(12)
+    on_v = partitioned([embedding, *even(12), head], place("v", 2, 2))
+    assert on_v["rank"] == pytest.approx(24)
+    assert on_v["stage"] == pytest.approx(12), "even stages, where that costs no pace"
 
 
 def test_a_v_sends_nothing_where_it_turns() -> None:
-    found = partition(even(8, output_bytes=5), place("v", 2, 2))
-    assert found.cut_bytes == 2 * 2 * 5
-    assert partition(even(8, output_bytes=5), place("looped", 2, 2)).cut_bytes == 3 * 2 * 5
+    found = partitioned(even(8, output_bytes=5), place("v", 2, 2))
+    assert found["bytes"] == 2 * 2 * 5
+    assert partitioned(even(8, output_bytes=5), place("looped", 2, 2))["bytes"] == 3 * 2 * 5
 
 
 def test_narrow_places_are_cut_first() -> None:
     wide, narrow = even(1, output_bytes=9)[0], even(1, output_bytes=1)[0]
-    found = partition([wide, narrow, wide, wide, wide], 2)
-    assert [len(stage) for stage in found.stages] == [2, 3]
-    assert found.cut_bytes == 2
+    found = partitioned([wide, narrow, wide, wide, wide], range(2))
+    assert [len(stage) for stage in found["stages"]] == [2, 3]
+    assert found["bytes"] == 2
 
 
 def test_refusals() -> None:
@@ -180,20 +171,20 @@ def test_refusals() -> None:
         ConfigError,
         match=r"3 parts .* cannot fill 4 stages. Use at most 3 ranks, or more and smaller blocks",
     ):
-        partition(even(3), 4)
+        partitioned(even(3), range(4))
     with pytest.raises(
         ConfigError,
         match=r"7 parts .* cannot fill 12 stages \(3 on each of 4 ranks\). Use at most 2 ranks, or at most 1 stage per rank, or more",
     ):
-        partition(even(7), place("looped", 4, 3))
+        partitioned(even(7), place("looped", 4, 3))
     with pytest.raises(ConfigError, match="Every block costs 0 seconds"):
-        partition([Cost(forward_s=0, input_gradient_s=0, weight_gradient_s=0)] * 4, 2)
+        partitioned([Cost(forward_s=0, input_gradient_s=0, weight_gradient_s=0)] * 4, range(2))
     with pytest.raises(ConfigError, match="neither looped .* nor a V"):
-        partition(even(8), [0, 0, 1, 1])
+        partitioned(even(8), [0, 0, 1, 1])
     with pytest.raises(ConfigError, match="neither looped"):
-        partition(even(8), 0)
+        partitioned(even(8), range(0))
     with pytest.raises(ConfigError, match=r"in_flight needs one value per stage \(2\), but its length is 1"):
-        partition(even(8), 2, in_flight=[3])
+        partitioned(even(8), range(2), in_flight=[3])
 
 
 def test_memory_goes_before_bytes() -> None:
@@ -204,8 +195,8 @@ def test_memory_goes_before_bytes() -> None:
         Cost(weight_gradient_s=0, state_bytes=5, output_bytes=1, **light),
         Cost(forward_s=1, state_bytes=1, **one),
     ]
-    assert partition(blocks, 2).stages == (range(2), range(2, 3))
-    assert partition(blocks, 2, memory_bytes=8).stages == (range(1), range(1, 3))
+    assert partitioned(blocks, range(2))["stages"] == (range(2), range(2, 3))
+    assert partitioned(blocks, range(2), memory_bytes=8)["stages"] == (range(1), range(1, 3))
 
 
 @pytest.mark.parametrize("shape", [("looped", 2, 2), ("v", 2, 2)])
@@ -213,9 +204,8 @@ def test_cuts_are_moved_until_memory_suffices(shape: tuple[Any, int, int]) -> No
     """The embedding's state makes rank 0 the fuller one; it gives a block away, and no more than that."""
     blocks = [*even(1, state_bytes=4), *even(7, state_bytes=1)]
     ranks = place(*shape)
-    assert max(partition(blocks, ranks).memory_bytes) == 7
-    found = partition(blocks, ranks, memory_bytes=6)
-    assert found.moved
-    assert found.memory_bytes == (6, 5)
+    assert max(partitioned(blocks, ranks)["memory"]) == 7
+    found = partitioned(blocks, ranks, memory_bytes=6)
+    assert found["memory"] == (6, 5)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= 6]
-    assert found.pace_s == min(w["pace"] for w in fit)
+    assert found["pace"] == min(w["pace"] for w in fit)

@@ -111,7 +111,7 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
             ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, speed, stages_per_rank=(1, 2), cores=8.0 / 2
         )
     )
-    assert taken(found) == (truth.schedule.name, truth.partition.stages)
+    assert taken(found) == (truth.schedule.name, truth.partition)
     assert found.config.measured is not None
     assert found.config.measured.neighbours == {"0-1": speed}
     assert found.new_measurements == msgspec.to_builtins(found.config.measured) | {"ways": []}

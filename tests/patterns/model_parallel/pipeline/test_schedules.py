@@ -55,7 +55,7 @@ def test_bubbles_are_those_of_the_papers(ranks: int, rounds: int) -> None:
     for schedule in SCHEDULES:
         for v in filter(schedule.takes, (1, 2, 3)):
             one = Cost(forward_s=1 / v, input_gradient_s=1 / v, weight_gradient_s=1 / v)
-            step_s = simulate(program(schedule, ranks, microbatches, v), [one] * (ranks * v)).step_s
+            step_s = simulate(program(schedule, ranks, microbatches, v), [[one] * (ranks * v)]).step_s
             assert step_s - 3 * microbatches == pytest.approx(expected[schedule.name](v)), (schedule.name, v)
 
 

@@ -59,7 +59,7 @@ def seconds_of(action: Action, costs: list[Cost]) -> float:
 def test_gpipe_and_1f1b_bubble_as_in_closed_form(ranks: int, microbatches: int, f: float, i: float, w: float) -> None:
     costs = [Cost(forward_s=f, input_gradient_s=i, weight_gradient_s=w)] * ranks
     for name in ("gpipe", "1f1b"):
-        found = simulate(program(name, ranks, microbatches), costs)
+        found = simulate(program(name, ranks, microbatches), [costs])
         assert found.bubble == pytest.approx((ranks - 1) / (microbatches + ranks - 1))
         assert found.step_s == pytest.approx((microbatches + ranks - 1) * (f + i + w))
 
@@ -72,10 +72,10 @@ def test_bubbles_of_earlier_trials() -> None:
     for name, percent in free.items():
         v = max(find(name).least_stages, 2 if name == "interleaved-zb" else 1)
         lists = program(name, 4, 16, v)
-        assert 100 * simulate(lists, [even_costs(v)] * lists.stages).bubble == pytest.approx(percent, abs=0.05)
+        assert 100 * simulate(lists, [[even_costs(v)] * lists.stages]).bubble == pytest.approx(percent, abs=0.05)
         if name in hops:
             for hop in (LinkSpeed(0.3, math.inf), LinkSpeed(0.0, 1 / 0.3)):
-                bubble = simulate(lists, [even_costs(v)] * lists.stages, hop).bubble
+                bubble = simulate(lists, [[even_costs(v)] * lists.stages], hop).bubble
                 assert 100 * bubble == pytest.approx(hops[name], abs=0.05)
 
 
@@ -85,7 +85,7 @@ def test_a_step_takes_no_less_than_it_must_and_no_more_than_one_after_the_other(
     lists: Program, rnd: random.Random, link: LinkSpeed
 ) -> None:
     costs = any_costs(lists, rnd)
-    found = simulate(lists, costs, link)
+    found = simulate(lists, [costs], link)
     work = [sum(seconds_of(a, costs) for a in row) for row in lists.actions]
     hops = sum(
         link.latency_s + costs[s].output_bytes / link.bytes_per_s
@@ -109,12 +109,12 @@ def sent_bytes(lists: Program, costs: list[Cost]) -> list[float]:
 
 
 @pytest.mark.full
-@given(programs(), randoms, links, st.sampled_from([1.0, 1.5, 2.0, math.inf]), st.sampled_from(["aside", "blocks"]))
+@given(programs(), randoms, links, st.sampled_from([1.0, 1.5, 2.0, math.inf]))
 def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
-    lists: Program, rnd: random.Random, link: LinkSpeed, cores: float, sending: Any
+    lists: Program, rnd: random.Random, link: LinkSpeed, cores: float
 ) -> None:
     costs = any_costs(lists, rnd)
-    found = simulate(lists, costs, link, cores=cores, sending=sending)
+    found = simulate(lists, [costs], link, cores=cores)
     assert [[span.action for span in spans] for spans in found.timeline] == [list(row) for row in lists.actions]
     given_at = {lists.produces(span.action): span.end_s for spans in found.timeline for span in spans}
     for spans in found.timeline:
@@ -157,7 +157,7 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
                 source = action.stage if action.kind == "F" else action.stage - 1
                 free = max(free, ends[action]) + costs[source].output_bytes / link.bytes_per_s
                 arrived[lists.produces(action)] = free + link.latency_s
-    found = simulate(lists, costs, link)
+    found = simulate(lists, [costs], link)
     for spans in found.timeline:
         for span in spans:
             assert span.end_s == pytest.approx(ends[span.action])
@@ -167,17 +167,16 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
 @given(programs(), randoms, links)
 def test_slower_is_never_quicker(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
     costs = any_costs(lists, rnd)
-    step_s = simulate(lists, costs, link).step_s
+    step_s = simulate(lists, [costs], link).step_s
     worse = [
-        simulate(lists, costs, LinkSpeed(link.latency_s + 0.1, link.bytes_per_s)),
-        simulate(lists, costs, LinkSpeed(link.latency_s, link.bytes_per_s / 2)),
-        simulate(lists, costs, link, sending="blocks"),
-        simulate(lists, costs, link, cores=lists.ranks / 2),
-        simulate(lists, costs, link, action_s=0.1),
+        simulate(lists, [costs], LinkSpeed(link.latency_s + 0.1, link.bytes_per_s)),
+        simulate(lists, [costs], LinkSpeed(link.latency_s, link.bytes_per_s / 2)),
+        simulate(lists, [costs], link, cores=lists.ranks / 2),
+        simulate(lists, [costs], link, action_s=0.1),
     ]
     assert all(one.step_s >= step_s * (1 - 1e-9) for one in worse)
-    assert simulate(lists, costs, link, cores=lists.ranks).step_s == pytest.approx(step_s)
-    assert simulate(lists, costs, dict.fromkeys(channel_order(lists), link)).step_s == pytest.approx(step_s)
+    assert simulate(lists, [costs], link, cores=lists.ranks).step_s == pytest.approx(step_s)
+    assert simulate(lists, [costs], dict.fromkeys(channel_order(lists), link)).step_s == pytest.approx(step_s)
 
 
 @pytest.mark.full
@@ -189,76 +188,57 @@ def test_shared_cores_do_all_the_work_and_never_idle_while_there_is_some(
     """With free links some rank can always compute: one core is busy from beginning to end."""
     costs = any_costs(lists, rnd)
     work = sum(seconds_of(a, costs) for row in lists.actions for a in row)
-    found = simulate(lists, costs, cores=cores)
+    found = simulate(lists, [costs], cores=cores)
     assert work / cores * (1 - 1e-9) <= found.step_s <= work * (1 + 1e-9)
-    assert simulate(lists, costs, cores=1).step_s == pytest.approx(work)
+    assert simulate(lists, [costs], cores=1).step_s == pytest.approx(work)
 
 
 def test_two_ranks_on_one_core_take_turns() -> None:
     """By hand, F = B = 1: rank 0 alone until 1; both at half speed until 3 (0F1, 1F0); rank 1 alone until 5; both until 7."""
     costs = [Cost(forward_s=1, input_gradient_s=0.5, weight_gradient_s=0.5)] * 2
-    found = simulate(program("gpipe", 2, 2), costs, cores=1)
+    found = simulate(program("gpipe", 2, 2), [costs], cores=1)
     assert [t for span in found.timeline[0] for t in span[:2]] == pytest.approx([0, 1, 1, 3, 5, 7, 7, 8])
     assert [t for span in found.timeline[1] for t in span[:2]] == pytest.approx([1, 3, 3, 4, 4, 5, 5, 7])
     assert found.bubbles == pytest.approx((1 - 6 / 8, 1 - 6 / 8)), "by the clock: waiting, not sharing"
 
 
-def test_a_channel_carries_one_message_at_a_time_and_a_copying_sender_computes_later() -> None:
-    """By hand: F 1 s, messages 3 s and 10 s of latency. They leave at 1 and 4; or the second F begins when the first is copied."""
+def test_a_channel_carries_one_message_at_a_time() -> None:
+    """By hand: F 1 s, messages 3 s and 10 s of latency. They leave at 1 and 4."""
     costs = [Cost(forward_s=1, input_gradient_s=0, weight_gradient_s=0, output_bytes=3)] * 2
     link = LinkSpeed(10.0, 1.0)
-    aside = simulate(program("gpipe", 2, 2), costs, link).timeline
+    aside = simulate(program("gpipe", 2, 2), [costs], link).timeline
     assert [s.start_s for s in aside[0][:2]] == [0, 1]
     assert [s.start_s for s in aside[1][:2]] == [14, 17]
-    blocks = simulate(program("gpipe", 2, 2), costs, link, sending="blocks").timeline
-    assert [s.start_s for s in blocks[0][:2]] == [0, 4]
-    assert [s.start_s for s in blocks[1][:2]] == [14, 18]
 
 
 @few_examples
 @given(programs(), randoms)
-def test_memory_and_bytes_are_counted(lists: Program, rnd: random.Random) -> None:
+def test_memory_and_messages_are_counted(lists: Program, rnd: random.Random) -> None:
     costs = any_costs(lists, rnd)
-    found = simulate(lists, costs)
+    found = simulate(lists, [costs])
     assert found.messages == sum(map(len, channel_order(lists).values()))
-    assert found.bytes_sent == sum(sent_bytes(lists, costs))
     held = in_flight(lists)
     for rank in range(lists.ranks):
         stages = [s for s in range(lists.stages) if lists.placement[s] == rank]
         each = [held[s] * costs[s].activation_bytes for s in stages]
-        assert max(each) <= found.activation_bytes[rank] <= sum(each)
-
-
-def test_uneven_microbatches() -> None:
-    costs = [even_costs(1)] * 3
-    lists = program("gpipe", 3, 2)
-    found = simulate(lists, costs, sizes=[1.0, 0.5])
-    assert found.busy_s == pytest.approx((4.5,) * 3)
-    assert found.activation_bytes == (1.5,) * 3
-    assert found.bytes_sent == pytest.approx(4 * 1.5)
-    assert peak_activations(program("1f1b", 3, 2), costs, [1.0, 0.5]) == (1.5, 1.5, 1.0)
-    assert simulate(lists, costs, sizes=[2.0, 2.0]).step_s == pytest.approx(2 * simulate(lists, costs).step_s)
+        assert max(each) <= peak_activations(lists, [costs])[rank] <= sum(each)
 
 
 def test_refusals() -> None:
     lists, costs = program("gpipe", 2, 2), [even_costs(1)] * 2
     with pytest.raises(ConfigError, match=r"one cost per stage \(2\), but got 1"):
-        simulate(lists, costs[:1])
-    with pytest.raises(ConfigError, match="Use 2 positive numbers, one per micro-batch"):
-        simulate(lists, costs, sizes=[1.0])
+        simulate(lists, [costs[:1]])
     with pytest.raises(ConfigError, match="cores=0"):
-        simulate(lists, costs, cores=0)
+        simulate(lists, [costs], cores=0)
     with pytest.raises(ConfigError, match="action_s=-1"):
-        simulate(lists, costs, action_s=-1)
+        simulate(lists, [costs], action_s=-1)
     with pytest.raises(ConfigError, match="No link speed was given from rank 1 to 0, but gpipe uses"):
-        simulate(lists, costs, {(0, 1): FREE})
+        simulate(lists, [costs], {(0, 1): FREE})
     with pytest.raises(ConfigError, match="is invalid. A link needs"):
-        simulate(lists, costs, LinkSpeed(0.0, 0.0))
-    with pytest.raises(ConfigError, match="sending='asid'"):
-        simulate(lists, costs, sending="asid")  # type: ignore[arg-type]
+        simulate(lists, [costs], LinkSpeed(0.0, 0.0))
     with pytest.raises(ConfigError, match="forward_s=nan is invalid"):
         Cost(forward_s=math.nan, input_gradient_s=0, weight_gradient_s=0)
     with pytest.raises(ConfigError, match="computes nothing for micro-batch 1"):
         simulate(
-            replace(lists, actions=tuple(tuple(a for a in row if a.microbatch == 0) for row in lists.actions)), costs
+            replace(lists, actions=tuple(tuple(a for a in row if a.microbatch == 0) for row in lists.actions)), [costs]
         )

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
+from tests.support.schedules import in_equal_chunks
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order, in_flight, validate
@@ -39,7 +40,9 @@ def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches
         c: chunks * len(sent) for c, sent in channel_order(whole).items()
     }
     costs = [ONE] * lists.stages
-    assert peak_activations(lists, costs) == pytest.approx(peak_activations(whole, costs))
+    assert peak_activations(lists, in_equal_chunks(costs, lists.chunks)) == pytest.approx(
+        peak_activations(whole, [costs])
+    )
 
 
 def test_a_chunk_before_its_state_is_no_program() -> None:
@@ -61,7 +64,7 @@ def test_a_chunk_before_its_state_is_no_program() -> None:
 def test_steps_as_in_closed_form(ranks: int, microbatches: int, chunks: int) -> None:
     """As with so many more microbatches: ranks - 1 pieces are waited for at each end."""
     for name in ("gpipe", "1f1b"):
-        found = simulate(program(name, ranks, microbatches, chunks=chunks), [ONE] * ranks)
+        found = simulate(program(name, ranks, microbatches, chunks=chunks), in_equal_chunks([ONE] * ranks, chunks))
         pieces = microbatches * chunks
         at_least = 3 * (pieces + ranks - 1) / chunks
         assert found.step_s >= at_least - 1e-9

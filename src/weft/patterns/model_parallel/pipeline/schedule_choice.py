@@ -201,7 +201,7 @@ def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline
         return ChosenPipeline(lists, stages, describe_schedule(schedule, kept.stages_per_worker), held, kept.why)
     ranked = _rank(known, asked, workers)
     one = _best(ranked)
-    stages = one.partition.stages
+    stages = one.partition
     held = peak_activations(one.predicted.program, known.costs_of(stages))
     why = "; ".join([_why(ranked), describe_slowest_link(known.measured.values(), known.speed)])
     return ChosenPipeline(one.predicted.program, stages, one.words, held, why)
@@ -224,7 +224,7 @@ def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> l
     near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
     unlike: dict[Any, RankedSchedule] = {}
     for one in (chosen, *near):
-        unlike.setdefault((one.predicted.program.actions, one.partition.stages), one)
+        unlike.setdefault((one.predicted.program.actions, one.partition), one)
     near = list(unlike.values())
     simplest, among = min(near, key=lambda one: one.simplicity), near[:MAX_CANDIDATES]
     if all(one is not simplest for one in among):
@@ -235,7 +235,7 @@ def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> l
             of=of,
             schedule=one.schedule.name,
             stages_per_worker=one.stages_per_rank,
-            items=[len(items) for items in one.partition.stages],
+            items=[len(items) for items in one.partition],
             why=speed,
         )
         for one in among

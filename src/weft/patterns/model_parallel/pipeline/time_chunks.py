@@ -70,11 +70,6 @@ class Wave:
         self.prefix: Boundary | None = None  # the tape up to the first recurrent block, which later chunks replay
 
     @property
-    def receives(self) -> bool:
-        """Whether the stage receives an input for every time chunk, as opposed to once per micro-batch."""
-        return self.inside.start < self.items.start <= self.inside.stop
-
-    @property
     def finishes(self) -> bool:
         """Whether the stage includes code that follows the recurrent blocks, which runs only at the last time chunk."""
         return self.items.stop > self.inside.stop

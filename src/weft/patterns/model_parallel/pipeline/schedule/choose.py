@@ -15,7 +15,7 @@ from weft.patterns.model_parallel.pipeline.schedule.partition import Partition, 
 from weft.patterns.model_parallel.pipeline.schedule.schedules import SCHEDULES, Program, Schedule, find, program
 from weft.patterns.model_parallel.pipeline.schedule.simulate import (
     FREE,
-    Sending,
+    Costs,
     Simulation,
     peak_activations,
     simulate,
@@ -73,10 +73,8 @@ def rank_schedules(
     schedules: Sequence[str] = (),
     stages_per_rank: Sequence[int] = (1, 2, 3, 4),
     memory_bytes: float = math.inf,
-    sizes: Sequence[float] = (),
     action_s: float = 0.0,
     cores: float = math.inf,
-    sending: Sending = "aside",
     shares: Sequence[Sequence[float]] = (),
 ) -> list[RankedSchedule]:
     """Partition the model for each schedule, simulate a step, and return the results from fastest to slowest.
@@ -104,19 +102,19 @@ def rank_schedules(
     if not possible:
         schedule, v = min(wanted, key=lambda at: at[1])
         partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
-    cuts = _Cuts(blocks, memory_bytes, sizes, shares)
+    cuts = _Cuts(blocks, memory_bytes, shares)
     found = []
     for schedule, v in possible:
         lists = program(schedule, ranks, microbatches, v, chunks)
         cut = cuts.of(lists)
         costs = cuts.costs(cut)
-        predicted = simulate(lists, costs, link, sizes=sizes, action_s=action_s, cores=cores, sending=sending)
+        predicted = simulate(lists, costs, link, action_s=action_s, cores=cores)
         found.append(
             RankedSchedule(
                 schedule=schedule,
                 partition=cut,
                 predicted=predicted,
-                memory_bytes=_memory(lists, costs, sizes),
+                memory_bytes=_memory(lists, costs),
                 allowed_bytes=memory_bytes,
             )
         )
@@ -165,10 +163,8 @@ def why(ranked: Sequence[RankedSchedule]) -> str:
 class _Cuts:
     """Partitions a model's blocks into stages, and caches the results so that similar schedules can reuse them."""
 
-    def __init__(
-        self, blocks: Sequence[Cost], memory_bytes: float, sizes: Sequence[float], shares: Sequence[Sequence[float]]
-    ) -> None:
-        self.memory_bytes, self.sizes = memory_bytes, sizes
+    def __init__(self, blocks: Sequence[Cost], memory_bytes: float, shares: Sequence[Sequence[float]]) -> None:
+        self.memory_bytes = memory_bytes
         self.chunks = by_chunk(blocks, shares)
         #: Each block's cost for one time chunk of a microbatch; partitioning assumes that all chunks cost the same.
         self.pieces = [block.part(1 / len(self.chunks)) for block in blocks]
@@ -184,11 +180,11 @@ class _Cuts:
 
     def costs(self, cut: Partition) -> list[list[Cost]]:
         """Return the cost of each stage of the partition ``cut``, indexed as ``[chunk][stage]``."""
-        return [by_stage(blocks, cut.stages) for blocks in self.chunks]
+        return [by_stage(blocks, cut) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:
         fastest = partition(self.pieces, lists.placement, microbatches=lists.pieces, in_flight=held)
-        if max(_memory(lists, self.costs(fastest), self.sizes)) <= self.memory_bytes:
+        if max(_memory(lists, self.costs(fastest))) <= self.memory_bytes:
             return fastest
         try:
             return partition(
@@ -202,8 +198,8 @@ class _Cuts:
             return fastest
 
 
-def _memory(lists: Program, costs: Sequence[Sequence[Cost]], sizes: Sequence[float]) -> tuple[float, ...]:
-    memory = list(peak_activations(lists, costs, sizes))
+def _memory(lists: Program, costs: Costs) -> tuple[float, ...]:
+    memory = list(peak_activations(lists, costs))
     for stage, cost in enumerate(costs[0]):
         memory[lists.placement[stage]] += cost.state_bytes
     return tuple(memory)

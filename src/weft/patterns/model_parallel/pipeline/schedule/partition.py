@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import accumulate, combinations, pairwise
 
 from weft.codecs.selection import format_size
@@ -31,22 +30,12 @@ SLOWEST = (1.0, 1.1, 1.25, 1.5, 2.0, math.inf)
 TOLERANCE = 1 + 1e-9  # tolerance for floating-point sums in a different order
 
 
-@dataclass(frozen=True, kw_only=True)
-class Partition:
-    """An assignment of blocks to pipeline stages, with its predicted cost. Times are compute times per micro-batch."""
-
-    stages: tuple[range, ...]
-    pace_s: float
-    slowest_rank_s: float
-    slowest_stage_s: float
-    cut_bytes: float  # sent between ranks per micro-batch, forward and backward
-    memory_bytes: tuple[float, ...]  # per rank: state plus activations of the in-flight micro-batches
-    moved: bool  # whether the local search had to move boundaries to fit in memory
+Partition = tuple[range, ...]  # the blocks of each stage
 
 
 def partition(
     blocks: Sequence[Cost],
-    placement: int | Sequence[int],
+    placement: Sequence[int],
     *,
     microbatches: int = 0,
     memory_bytes: float = math.inf,
@@ -55,7 +44,7 @@ def partition(
     """Split ``blocks`` into stages that minimize the step time.
 
     Args:
-        placement: The number of stages, each on its own rank, or the rank of each stage (looped or a V).
+        placement: The rank of each stage (looped or a V).
         microbatches: The number of micro-batches per step. 0 means four per rank.
         memory_bytes: The limit per rank for state and activations.
         in_flight: The number of micro-batches whose activations each stage holds at once. Defaults to 1.
@@ -63,7 +52,7 @@ def partition(
     Raises:
         ConfigError: If there are fewer blocks than stages, or no partition was found that fits in memory.
     """
-    ranks = tuple(range(placement)) if isinstance(placement, int) else tuple(placement)
+    ranks = tuple(placement)
     held = tuple(in_flight) or (1,) * len(ranks)
     num_ranks = len(set(ranks))
     per_rank = len(ranks) // num_ranks if ranks else 0
@@ -96,15 +85,7 @@ def partition(
             f"partition{' found' if moved else ''}, one rank still needs {format_size(max(memory))}. Use more than "
             f"{num_ranks} rank{'s' * (num_ranks != 1)}, or smaller micro-batches."
         )
-    return Partition(
-        stages=tuple(range(begin, end) for begin, end in pairwise(cuts)),
-        pace_s=table.pace(cuts),
-        slowest_rank_s=max(table.seconds_by_rank(cuts)),
-        slowest_stage_s=table.slowest_stage(cuts),
-        cut_bytes=table.sent(cuts),
-        memory_bytes=tuple(memory),
-        moved=moved,
-    )
+    return tuple(range(begin, end) for begin, end in pairwise(cuts))
 
 
 def _too_few(blocks: int, ranks: int, per_rank: int) -> str:

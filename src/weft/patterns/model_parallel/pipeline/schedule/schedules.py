@@ -341,8 +341,6 @@ class Schedule:
 
     name: str
     torch_name: str
-    summary: str
-    source: str
     placement: Placement
     least_stages: int
     most_stages: int
@@ -390,11 +388,11 @@ def _rounds(ranks: int, microbatches: int) -> int:
 
 #: The schedules in order of preference: a tie goes to the first.
 SCHEDULES = (
+    # Alternates forward and backward passes; holds at most as many micro-batches as there are ranks.
+    # Narayanan et al. 2021, arXiv:2104.04473, 2.2.1 (PipeDream-flush)
     Schedule(
         name="1f1b",
         torch_name="1F1B",
-        summary="alternates forward and backward passes; holds at most as many micro-batches as there are ranks",
-        source="Narayanan et al. 2021, arXiv:2104.04473, 2.2.1 (PipeDream-flush)",
         placement="looped",
         least_stages=1,
         most_stages=1,
@@ -402,11 +400,11 @@ SCHEDULES = (
         order=one_f_one_b,
         whole=_any,
     ),
+    # All forward passes, then all backward passes; hides latency, but holds all micro-batches.
+    # Huang et al. 2019, arXiv:1811.06965
     Schedule(
         name="gpipe",
         torch_name="GPipe",
-        summary="all forward passes, then all backward passes; hides latency, but holds all micro-batches",
-        source="Huang et al. 2019, arXiv:1811.06965",
         placement="looped",
         least_stages=1,
         most_stages=1,
@@ -414,11 +412,11 @@ SCHEDULES = (
         order=gpipe,
         whole=_any,
     ),
+    # Several stages per rank for a smaller bubble and more messages; holds few micro-batches.
+    # Narayanan et al. 2021, arXiv:2104.04473, 2.2.2
     Schedule(
         name="interleaved-1f1b",
         torch_name="Interleaved1F1B",
-        summary="several stages per rank for a smaller bubble and more messages; holds few micro-batches",
-        source="Narayanan et al. 2021, arXiv:2104.04473, 2.2.2",
         placement="looped",
         least_stages=2,
         most_stages=0,
@@ -426,14 +424,11 @@ SCHEDULES = (
         order=interleaved_1f1b,
         whole=_rounds,
     ),
+    # Several stages per rank, each running all micro-batches in a row; for slow links, if they all fit in memory.
+    # Lamy-Poirier 2022, arXiv:2211.05953
     Schedule(
         name="looped-bfs",
         torch_name="LoopedBFS",
-        summary=(
-            "several stages per rank, each running all micro-batches in a row; for slow links, if they all fit in "
-            "memory"
-        ),
-        source="Lamy-Poirier 2022, arXiv:2211.05953",
         placement="looped",
         least_stages=2,
         most_stages=0,
@@ -441,11 +436,11 @@ SCHEDULES = (
         order=looped_bfs,
         whole=_any,
     ),
+    # Weight gradients fill the bubble; one stage per rank (ZB-H1) or several.
+    # Qi et al. 2023, arXiv:2401.10241, ZB-H1
     Schedule(
         name="interleaved-zb",
         torch_name="InterleavedZeroBubble",
-        summary="weight gradients fill the bubble; one stage per rank (ZB-H1) or several",
-        source="Qi et al. 2023, arXiv:2401.10241, ZB-H1",
         placement="looped",
         least_stages=1,
         most_stages=0,
@@ -453,11 +448,11 @@ SCHEDULES = (
         order=interleaved_zb,
         whole=_rounds,
     ),
+    # Two stages per rank in a V; weight gradients fill the bubble.
+    # Qi et al. 2023, arXiv:2401.10241, 6; Qi et al. 2024, arXiv:2405.15362
     Schedule(
         name="zbv",
         torch_name="ZBVZeroBubble",
-        summary="two stages per rank in a V; weight gradients fill the bubble",
-        source="Qi et al. 2023, arXiv:2401.10241, 6; Qi et al. 2024, arXiv:2405.15362",
         placement="v",
         least_stages=2,
         most_stages=2,
@@ -465,14 +460,12 @@ SCHEDULES = (
         order=zbv,
         whole=lambda ranks, microbatches: max(microbatches, 2 * ranks - 1),
     ),
+    # Two stages per rank in a V, pairing one's forward pass with the other's backward pass; splits the backward pass
+    # only during warm-up and cool-down.
+    # DeepSeek-AI 2024, arXiv:2412.19437, 3.2.1; github.com/deepseek-ai/DualPipe
     Schedule(
         name="dualpipe-v",
         torch_name="DualPipeV",
-        summary=(
-            "two stages per rank in a V, pairing one's forward pass with the other's backward pass; splits the "
-            "backward pass only during warm-up and cool-down"
-        ),
-        source="DeepSeek-AI 2024, arXiv:2412.19437, 3.2.1; github.com/deepseek-ai/DualPipe",
         placement="v",
         least_stages=2,
         most_stages=2,

@@ -12,22 +12,18 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, cast, get_args
+from typing import NamedTuple
 
 from weft.cost import LinkSpeed
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, validate
-from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, by_chunk
+from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, channel_order, validate
+from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input, Program
 
 FREE = LinkSpeed(latency_s=0.0, bytes_per_s=math.inf)
 
-#: The cost of each stage for a micro-batch of size 1, split evenly over time chunks, or one such list per chunk.
-Costs = Sequence[Cost] | Sequence[Sequence[Cost]]
-
-#: With "aside", sends overlap with computation. With "blocks", the sender first copies the message, as it does between
-#: processes on one host.
-Sending = Literal["aside", "blocks"]
+#: The cost of one micro-batch, indexed as ``[time chunk][stage]``.
+Costs = Sequence[Sequence[Cost]]
 
 
 class Span(NamedTuple):
@@ -38,7 +34,7 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Simulation:
-    """The simulated time and memory of one step. Tuples are indexed by rank.
+    """The simulated time of one step. Tuples are indexed by rank.
 
     The all-reduce of gradients across replicas and the optimizer step are not included.
     """
@@ -47,9 +43,7 @@ class Simulation:
     step_s: float
     busy_s: tuple[float, ...]  # wall-clock time spent computing
     timeline: tuple[tuple[Span, ...], ...]
-    activation_bytes: tuple[float, ...]  # peak
     messages: int
-    bytes_sent: float
 
     @property
     def bubbles(self) -> tuple[float, ...]:
@@ -67,60 +61,42 @@ def simulate(
     costs: Costs,
     link: LinkSpeed | Mapping[Channel, LinkSpeed] = FREE,
     *,
-    sizes: Sequence[float] = (),
     action_s: float = 0.0,
     cores: float = math.inf,
-    sending: Sending = "aside",
 ) -> Simulation:
     """Simulate one step of ``program``.
 
     Args:
         link: One speed for all channels, or one per channel.
-        sizes: The relative size of each micro-batch. Defaults to 1.
         action_s: The fixed overhead per action.
         cores: The number of cores that the ranks share. Each rank uses at most one.
 
     Raises:
         ConfigError: If the program deadlocks or an argument is invalid.
     """
-    sizes = sizes or (1.0,) * program.microbatches
-    _check(program, costs, link, sizes, cores, action_s, sending)
-    run = _Simulator(program, costs_by_chunk(program, costs), link, sizes, action_s, cores, blocks=sending == "blocks")
+    _check(program, costs, link, cores, action_s)
+    run = _Simulator(program, costs, link, action_s, cores)
     run.simulate_step()
-    sent = [(action, run.bytes_of(action)) for row in program.actions for action in row if program.sends(action)]
     return Simulation(
         program=program,
         step_s=run.now,
         busy_s=tuple(sum(span.end_s - span.start_s for span in spans) for spans in run.timeline),
         timeline=tuple(tuple(spans) for spans in run.timeline),
-        activation_bytes=peak_activations(program, costs, sizes),
-        messages=len(sent),
-        bytes_sent=sum(nbytes for _, nbytes in sent),
+        messages=sum(map(len, channel_order(program).values())),
     )
 
 
-def costs_by_chunk(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
-    """Return ``costs`` indexed as ``[chunk][stage]``.
-
-    A flat list of stage costs is divided evenly among the time chunks.
-    """
-    if costs and isinstance(costs[0], Cost):
-        stages = cast(Sequence[Cost], costs)
-        return by_chunk(stages, [[1 / program.chunks] * program.chunks] * len(stages))
-    return cast(Sequence[Sequence[Cost]], costs)
-
-
-def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()) -> tuple[float, ...]:
+def peak_activations(program: Program, costs: Costs) -> tuple[float, ...]:
     """Return the peak activation memory of each rank, in bytes.
 
     Messages that were received but not yet used are not counted.
     """
-    peaks, chunked = [], costs_by_chunk(program, costs)
+    peaks = []
     for row in program.actions:
         now = most = 0.0
         for stage, kind, piece in row:
-            m, chunk = divmod(piece, program.chunks)
-            nbytes = chunked[chunk][stage].activation_bytes * (sizes[m] if sizes else 1.0)
+            chunk = piece % program.chunks
+            nbytes = costs[chunk][stage].activation_bytes
             now += {"F": nbytes, "I": 0.0, "B": -nbytes, "W": -nbytes}[kind]
             most = max(most, now)
         peaks.append(most)
@@ -138,15 +114,16 @@ class _Simulator:
     def __init__(
         self,
         program: Program,
-        costs: Sequence[Sequence[Cost]],
+        costs: Costs,
         link: LinkSpeed | Mapping[Channel, LinkSpeed],
-        sizes: Sequence[float],
         action_s: float,
         cores: float,
-        blocks: bool,
     ) -> None:
-        self.program, self.costs, self.sizes = program, costs, sizes
-        self.link, self.action_s, self.cores, self.blocks = link, action_s, cores, blocks
+        self.program = program
+        self.costs = costs
+        self.link = link
+        self.action_s = action_s
+        self.cores = cores
         self.now = self.worked = 0.0
         self.timeline: list[list[Span]] = [[] for _ in range(program.ranks)]
         self.position = [0] * program.ranks
@@ -154,7 +131,7 @@ class _Simulator:
         self.idle = [True] * program.ranks
         self.available: set[Input] = set()
         self.channel_free_s: defaultdict[Channel, float] = defaultdict(float)
-        self.jobs: list[tuple[float, int, bool]] = []  # (virtual end time, rank, whether it copies a message)
+        self.jobs: list[tuple[float, int]] = []  # (virtual end time, rank)
         self.in_transit: list[tuple[float, int, Input]] = []  # (arrival time, receiving rank, input)
 
     def simulate_step(self) -> None:
@@ -172,8 +149,8 @@ class _Simulator:
                 self.begin(rank)
             else:
                 self.now = job_ends
-                self.worked, rank, copied = heapq.heappop(self.jobs)
-                self.finish(rank, copied)
+                self.worked, rank = heapq.heappop(self.jobs)
+                self.finish(rank)
 
     def begin(self, rank: int) -> None:
         """Start the rank's next action if the rank is idle and the input has arrived."""
@@ -183,23 +160,17 @@ class _Simulator:
             if needed is None or needed in self.available:
                 self.idle[rank] = False
                 self.started_s[rank] = self.now
-                heapq.heappush(self.jobs, (self.worked + self.seconds_of(action), rank, False))
+                heapq.heappush(self.jobs, (self.worked + self.seconds_of(action), rank))
 
-    def finish(self, rank: int, copied: bool) -> None:
+    def finish(self, rank: int) -> None:
         action = self.program.actions[rank][self.position[rank]]
         produced, channel = self.program.produces(action), self.program.sends(action)
-        if not copied:
-            self.timeline[rank].append(Span(self.started_s[rank], self.now, action))
+        self.timeline[rank].append(Span(self.started_s[rank], self.now, action))
         if channel is not None and produced is not None:
             speed = self.speed_of(channel)
             takes_s = self.bytes_of(action) / speed.bytes_per_s
-            if self.blocks and not copied:
-                heapq.heappush(self.jobs, (self.worked + takes_s, rank, True))
-                return
-            if not self.blocks:
-                self.channel_free_s[channel] = max(self.channel_free_s[channel], self.now) + takes_s
-            left_s = self.now if self.blocks else self.channel_free_s[channel]
-            heapq.heappush(self.in_transit, (left_s + speed.latency_s, channel[1], produced))
+            self.channel_free_s[channel] = max(self.channel_free_s[channel], self.now) + takes_s
+            heapq.heappush(self.in_transit, (self.channel_free_s[channel] + speed.latency_s, channel[1], produced))
         elif produced is not None:
             self.available.add(produced)
         self.position[rank] += 1
@@ -207,7 +178,7 @@ class _Simulator:
         self.begin(rank)
 
     def seconds_of(self, action: Action) -> float:
-        m, chunk = divmod(action.microbatch, self.program.chunks)
+        chunk = action.microbatch % self.program.chunks
         cost = self.costs[chunk][action.stage]
         seconds = {
             "F": cost.forward_s,
@@ -215,13 +186,13 @@ class _Simulator:
             "I": cost.input_gradient_s,
             "W": cost.weight_gradient_s + cost.split_s,
         }
-        return self.action_s + seconds[action.kind] * self.sizes[m]
+        return self.action_s + seconds[action.kind]
 
     def bytes_of(self, action: Action) -> float:
         """Return the size of the activations (forward) or input gradients (backward) that ``action`` produces."""
         source = action.stage if action.kind == "F" else action.stage - 1
-        m, chunk = divmod(action.microbatch, self.program.chunks)
-        return self.costs[chunk][source].output_bytes * self.sizes[m]
+        chunk = action.microbatch % self.program.chunks
+        return self.costs[chunk][source].output_bytes
 
     def speed_of(self, channel: Channel) -> LinkSpeed:
         return self.link if isinstance(self.link, LinkSpeed) else self.link[channel]
@@ -231,31 +202,21 @@ def _check(
     program: Program,
     costs: Costs,
     link: LinkSpeed | Mapping[Channel, LinkSpeed],
-    sizes: Sequence[float],
     cores: float,
     action_s: float,
-    sending: str,
 ) -> None:
     validate(program)
-    chunked = costs_by_chunk(program, costs)
-    if len(chunked) != program.chunks:
-        raise ConfigError(f"Expected one list of costs per sequence chunk ({program.chunks}), but got {len(chunked)}.")
-    for stages in chunked:
+    if len(costs) != program.chunks:
+        raise ConfigError(f"Expected one list of costs per sequence chunk ({program.chunks}), but got {len(costs)}.")
+    for stages in costs:
         if len(stages) != program.stages:
             raise ConfigError(f"Expected one cost per stage ({program.stages}), but got {len(stages)}.")
-    if len(sizes) != program.microbatches or not all(size > 0 and math.isfinite(size) for size in sizes):
-        raise ConfigError(
-            f"sizes={list(sizes)} is invalid. Use {program.microbatches} positive numbers, one per micro-batch."
-        )
-    if sending not in get_args(Sending):
-        raise ConfigError(f"sending={sending!r} is invalid. Use 'aside' or 'blocks'.")
     if not cores > 0:
         raise ConfigError(f"cores={cores} is invalid. Use a positive number.")
     if not 0 <= action_s < math.inf:
         raise ConfigError(f"action_s={action_s} is invalid. Use a finite number of seconds, 0 or more.")
-    channels = {program.sends(action) for row in program.actions for action in row} - {None}
     speeds = [link] if isinstance(link, LinkSpeed) else list(link.values())
-    missing = [] if isinstance(link, LinkSpeed) else sorted(c for c in channels if c is not None and c not in link)
+    missing = [] if isinstance(link, LinkSpeed) else sorted(channel_order(program).keys() - link.keys())
     if missing:
         raise ConfigError(
             f"No link speed was given from rank {missing[0][0]} to {missing[0][1]}, but {program.schedule} uses that "
