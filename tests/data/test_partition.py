@@ -26,10 +26,10 @@ from weft.data.partition import (
     Stratified,
     alike,
     parse,
-    partitioners,
     position_in_group,
 )
 from weft.errors import ConfigError, DataError, UnknownName, WeftError
+from weft.settings.options import describe
 
 SEEDS = st.integers(0, 2**32)
 
@@ -357,13 +357,12 @@ def test_parse_refuses(text: str, error: type[WeftError], says: str) -> None:
 
 def test_every_partitioner_is_listed_with_its_doc_and_options() -> None:
     kinds = {kind.name for kind in Partitioner.__subclasses__() if kind.__module__ == "weft.data.partition"}
-    listed = partitioners()
-    assert listed[0].name == "shuffle"
-    assert {entry.name for entry in listed} == kinds
-    assert all(entry.doc.endswith(".") or "(" in entry.doc for entry in listed)
-    dirichlet = next(entry for entry in listed if entry.name == "dirichlet")
-    assert [(o.name, o.default) for o in dirichlet.options] == [("alpha", "0.5"), ("min_size", "1")]
-    assert all(option.doc for entry in listed for option in entry.options)
+    assert next(iter(ALL)) == "shuffle"
+    assert set(ALL) == kinds
+    summaries = [kind.__doc__.partition("\n")[0] for kind in ALL.values()]
+    assert all(summary.endswith(".") or "(" in summary for summary in summaries)
+    assert [(o.name, o.default) for o in describe(ALL["dirichlet"])] == [("alpha", "0.5"), ("min_size", "1")]
+    assert all(option.doc for kind in ALL.values() for option in describe(kind))
 
 
 @few_examples

@@ -22,7 +22,7 @@ from weft.data import Shards
 from weft.data.formats import Csv, Lines, Windows
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import GROUP, MB, Reader
-from weft.data.tables.records import cut, record_ends
+from weft.data.tables.records import pieces, record_ends
 from weft.errors import ConfigError, DataError
 
 SIZES = [23, 40, 0, 17, 31]  # a file without records is no error
@@ -98,7 +98,9 @@ def test_csv_records_are_those_of_pythons_csv_module(
 @few_examples
 @given(st.binary(max_size=300), st.integers(1, 50))
 def test_lines_are_cut_where_a_line_ends(data: bytes, part_bytes: int) -> None:
-    cuts, counts = cut(record_ends(io.BytesIO(data), quoted=False), 0, part_bytes, MB, "")
+    parts = list(pieces(record_ends(io.BytesIO(data), quoted=False), 0, part_bytes, MB, ""))
+    cuts = [0, *(part.end for part in parts)]
+    counts = [part.lines for part in parts]
     lines = data.split(b"\n")
     lines = lines if lines[-1] else lines[:-1]
     assert sum(counts) == len(lines)

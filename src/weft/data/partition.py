@@ -12,14 +12,14 @@ import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from numbers import Integral, Real
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.settings.options import Option, construct, describe
+from weft.settings.options import construct
 
 Indices = npt.NDArray[np.int64]
 
@@ -284,19 +284,6 @@ ALL: dict[str, type[Partitioner]] = {
     kind.name: kind
     for kind in (Shuffle, Random, Stratified, Contiguous, ByKey, Dirichlet, Pathological, Quantity, PowerLaw)
 }
-
-
-class PartitionerInfo(NamedTuple):
-    name: str
-    doc: str
-    options: list[Option]
-
-
-def partitioners() -> list[PartitionerInfo]:
-    """Return the name, summary and options of every partitioner, with the default first."""
-    return [
-        PartitionerInfo(name, (kind.__doc__ or "").partition("\n")[0], describe(kind)) for name, kind in ALL.items()
-    ]
 
 
 def parse(text: str) -> Partitioner:

@@ -103,12 +103,6 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
         yield RecordSpan(begin, last, count)
 
 
-def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> tuple[list[int], list[int]]:
-    """Split a file into parts with ``pieces``, and return the parts' boundary offsets and their record counts."""
-    parts = list(pieces(ends, begin, part_bytes, most, path))
-    return [begin, *(part.end for part in parts)], [part.lines for part in parts]
-
-
 def line_too_long(where: str, limit: int) -> DataError:
     return DataError(
         f"{where} is longer than {limit / 2**20:g} MiB, the limit for a line of a table. Check that the file has one "
