@@ -50,10 +50,8 @@ class Local(Cluster):
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         from weft.comm.shm import supported
 
-        if world == 1:
-            return "none", "a single worker needs no communication"
-        if device == "cuda":
-            return "nccl", "gradients on GPUs"
+        if world == 1 or device == "cuda":
+            return super().default_transport(world, device)
         if why := supported():
             return "tcp", f"no shared memory: {why}"
         return "shm", "all workers on one host: gradients are kept in shared memory"

@@ -158,8 +158,19 @@ def format_time(seconds: float) -> str:
 def _scaled(value: float, units: Sequence[str]) -> str:
     if not math.isfinite(value):
         return "any"
-    value, last = float(f"{value:.3g}"), len(units) - 1
-    k = 0
-    while k < last and abs(value) >= 1000:
-        value, k = float(f"{value / 1000:.3g}"), k + 1
-    return f"{value:g} {units[k]}"
+    value, unit = scale_to_unit(value, units)
+    return f"{value:g} {unit}"
+
+
+def scale_to_unit(value: float, units: Sequence[str]) -> tuple[float, str]:
+    """Return ``value`` scaled to a suitable unit and rounded to three significant digits, and that unit.
+
+    Rounding comes first, so that 999,700 bytes become 1 MB rather than 1000 kB.
+    """
+    value = float(f"{value:.3g}")
+    last = len(units) - 1
+    for unit in units[:last]:
+        if abs(value) < 1000:
+            return value, unit
+        value = float(f"{value / 1000:.3g}")
+    return value, units[last]

@@ -266,10 +266,8 @@ def pack_message(tag: Tag, message: Message) -> torch.Tensor:
     pieces += [byte_view(t.detach().contiguous()) for t in message]
     sizes = [aligned(len(piece)) for piece in pieces]
     flat = torch.empty(sum(sizes), dtype=torch.uint8)
-    start = 0
-    for piece, size in zip(pieces, sizes, strict=True):
-        flat[start : start + len(piece)] = piece
-        start += size
+    for piece, place in zip(pieces, flat.split(sizes), strict=True):
+        place[: len(piece)] = piece
     return flat
 
 

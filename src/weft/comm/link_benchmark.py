@@ -54,7 +54,7 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
     def transfer(nbytes: int) -> float:
         return _agreed(link, _timed(lambda: link.all_reduce([buffer[: nbytes // 4]]), device), device)
 
-    nbytes, slow = FIRST_BYTES, 0.0
+    nbytes = FIRST_BYTES
     transfer(nbytes)  # warms up the memory and the TCP congestion window
     while (slow := transfer(nbytes)) < effort.transfer_s and 2 * nbytes <= effort.max_bytes:
         nbytes *= 2

@@ -65,13 +65,6 @@ class LinkGroup(dist.ProcessGroup):
         return str(dist.distributed_c10d._world.pg_names[self])
 
     def allreduce(self, tensors: Sequence[Tensor], opts: Any = None) -> Any:
-        self._reduce(tensors, opts)
-        return done(list(tensors))
-
-    def allreduce_coalesced(self, tensors: Sequence[Tensor], opts: Any = None) -> Any:
-        return self.allreduce(tensors, opts)
-
-    def _reduce(self, tensors: Sequence[Tensor], opts: Any) -> None:
         op = opts.reduceOp if opts is not None else dist.ReduceOp.SUM
         if op == dist.ReduceOp.MAX:
             self.link.all_reduce(tensors, "max")
@@ -90,6 +83,9 @@ class LinkGroup(dist.ProcessGroup):
             raise Incompatible(
                 f"Weft's torch.distributed backend does not support the reduction {op}. Use sum, avg, max or min."
             )
+        return done(list(tensors))
+
+    allreduce_coalesced = allreduce
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> Any:
         self.link.all_gather_into(output.view(self.link.world, -1), mine.reshape(-1))
@@ -114,7 +110,7 @@ class LinkGroup(dist.ProcessGroup):
                 output.div_(self.link.world)
         else:  # rare, and never part of a training step
             whole = rows.clone()
-            self._reduce([whole], opts)
+            self.allreduce([whole], opts)
             output.view(-1).copy_(whole[self.link.rank])
         return done(output)
 
@@ -137,7 +133,7 @@ class LinkGroup(dist.ProcessGroup):
         if self.link.rank == root:
             torch.cat([part.reshape(-1) for part in inputs[0]], out=whole)
         self.link.broadcast([whole], root)
-        output.copy_(whole[self.link.rank * numel : (self.link.rank + 1) * numel].view(output.shape))
+        output.copy_(whole.view(self.link.world, *output.shape)[self.link.rank])
         return done(list(outputs))
 
     def barrier(self, opts: Any = None) -> Any:

@@ -87,7 +87,7 @@ def diagnose(workers: Sequence[MemberTotals], setup: RunSetup) -> Diagnosis:
     if shares["compute"] >= COMPUTE:
         return _compute(len(workers), setup, shares["compute"])
     parts = sorted(shares.items(), key=lambda item: -item[1])
-    named = ", ".join(f"{name} {_percent(share)}" for name, share in parts if share >= 0.05)
+    named = ", ".join(f"{name} {share:.0%}" for name, share in parts if share >= 0.05)
     return Diagnosis("nothing", f"nothing dominates: {named} of the time. No single change would help much.")
 
 
@@ -126,7 +126,7 @@ def _waiting(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     if slow.own < STRAGGLER_FACTOR * usual:
         return Diagnosis(
             "waiting",
-            f"waiting: workers spend {_percent(share)} of the time waiting for the slowest one, which varies by step. "
+            f"waiting: workers spend {share:.0%} of the time waiting for the slowest one, which varies by step. "
             f"Use {_fewer_exchanges(setup) or 'a dedicated core for each worker'}.",
         )
     if slow.loading - statistics.median(w.loading for w in others) > 0.5 * (slow.own - usual):
@@ -137,7 +137,7 @@ def _waiting(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     return Diagnosis(
         "waiting",
         f"waiting for worker {slowest}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
-        f"{_percent(share)} of the time is spent waiting.{remedy}",
+        f"{share:.0%} of the time is spent waiting.{remedy}",
     )
 
 
@@ -161,7 +161,7 @@ def _loading(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
         remedy = "Give the DataLoader more num_workers, or decode the examples only once"
     return Diagnosis(
         "loading",
-        f"loading: fetching examples takes {_percent(share)} of the time, {_ms(each)} per step. {remedy}.",
+        f"loading: fetching examples takes {share:.0%} of the time, {_ms(each)} per step. {remedy}.",
     )
 
 
@@ -173,7 +173,7 @@ def _latency(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     each = statistics.mean(w.latency for w in profiles)
     return Diagnosis(
         "latency",
-        f"latency: message latency takes {_percent(share)} of the time, {_ms(each)} per step over "
+        f"latency: message latency takes {share:.0%} of the time, {_ms(each)} per step over "
         f"{setup.transport}. To exchange less often, use {setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
     )
 
@@ -183,7 +183,7 @@ def _cores(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
 
     Shared memory has almost no latency, so a long wait means that another worker was not scheduled.
     """
-    waited = f"workers spend {_percent(share)} of the time waiting for one that is not scheduled"
+    waited = f"workers spend {share:.0%} of the time waiting for one that is not scheduled"
     if setup.is_crowded(num_workers):
         threads = f"{setup.threads} thread{'s' * (setup.threads > 1)} each"
         if setup.servers:
@@ -212,7 +212,7 @@ def _bandwidth(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
         accumulate = ", --compress"
     return Diagnosis(
         "bandwidth",
-        f"bandwidth: sending {_megabytes(num_bytes / len(profiles))} per step takes {_percent(share)} of the time, at "
+        f"bandwidth: sending {_megabytes(num_bytes / len(profiles))} per step takes {share:.0%} of the time, at "
         f"{_megabytes(num_bytes / seconds)}/s over {setup.transport}. To send less per example, use "
         f"{setup.larger_batch}{accumulate}{_or(_fewer_exchanges(setup))}.",
     )
@@ -224,7 +224,7 @@ def _exchanges(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
     peers = "the servers" if setup.servers else "each other"
     return Diagnosis(
         "exchanges",
-        f"exchanges: workers spend {_percent(share)} of the time sending {peers} {_megabytes(each)} per step through "
+        f"exchanges: workers spend {share:.0%} of the time sending {peers} {_megabytes(each)} per step through "
         "shared memory, which is the fastest transport. To exchange less often, use "
         f"{setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
     )
@@ -233,8 +233,7 @@ def _exchanges(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
 def _saving(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) -> Diagnosis:
     return Diagnosis(
         "saving",
-        f"saving: workers wait {_percent(share)} of the time while worker 0 writes checkpoints. Use a larger "
-        "--save-every.",
+        f"saving: workers wait {share:.0%} of the time while worker 0 writes checkpoints. Use a larger --save-every.",
     )
 
 
@@ -244,7 +243,7 @@ _DIAGNOSES = {"waiting": _waiting, "loading": _loading, "latency": _latency, "ba
 def _threads(shares: dict[str, float]) -> Diagnosis:
     return Diagnosis(
         "waiting",
-        f"waiting: threads in one process compute one at a time, so {_percent(1 - shares['compute'])} of their time "
+        f"waiting: threads in one process compute one at a time, so {1 - shares['compute']:.0%} of their time "
         "is not spent computing. Use --cluster local to run workers in parallel.",
     )
 
@@ -260,7 +259,7 @@ def _compute(num_workers: int, setup: RunSetup, share: float) -> Diagnosis:
         )
     return Diagnosis(
         "compute",
-        f"compute: the {'script' if setup.is_script else 'task'}'s own computation takes {_percent(share)} of "
+        f"compute: the {'script' if setup.is_script else 'task'}'s own computation takes {share:.0%} of "
         f"the time. {remedy}",
     )
 
@@ -279,10 +278,6 @@ def _fewer_exchanges(setup: RunSetup) -> str:
 
 def _or(remedy: str) -> str:
     return f", or {remedy}" if remedy else ""
-
-
-def _percent(share: float) -> str:
-    return f"{100 * share:.0f}%"
 
 
 def _ms(seconds: float) -> str:

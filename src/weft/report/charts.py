@@ -281,11 +281,8 @@ def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
         text = ", ".join(f"{name} {100 * share:.1f} %" for name, share in shares.items())
         out.append(
             markup(
-                '<div class="bar"><span>{}</span><svg viewBox="0 0 1000 20" preserveAspectRatio="none" role="img" '
-                'aria-label="{}: {}"><title>{}: {}</title>{}</svg></div>',
-                label,
-                label,
-                text,
+                '<div class="bar"><span>{0}</span><svg viewBox="0 0 1000 20" preserveAspectRatio="none" role="img" '
+                'aria-label="{0}: {1}"><title>{0}: {1}</title>{2}</svg></div>',
                 label,
                 text,
                 concat(bars),

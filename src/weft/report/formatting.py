@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from weft.codecs.selection import scale_to_unit
 from weft.events import number
 from weft.plan import Plan
 
@@ -14,7 +15,7 @@ Formatter = Callable[[float], str]
 
 def format_bytes(num_bytes: float) -> str:
     """Format a size: 25_400_000 -> "25.4 MB"."""
-    value, unit = _scale(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
+    value, unit = scale_to_unit(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
     return f"{value:g} {unit}"
 
 
@@ -34,7 +35,7 @@ def format_count(count: float) -> str:
         return f"{count:.3g}"
     if abs(count) < 100_000:
         return f"{count:,.0f}"
-    value, unit = _scale(count, ["", "k", "M", "B", "T"])
+    value, unit = scale_to_unit(count, ["", "k", "M", "B", "T"])
     return f"{value:g}{unit}"
 
 
@@ -45,7 +46,7 @@ def format_seconds(seconds: float) -> str:
     if seconds == 0:
         return "0 s"
     if seconds < 59.95:  # larger values would round to "60 s"
-        value, unit = _scale(seconds * 1e6, ["us", "ms", "s"])
+        value, unit = scale_to_unit(seconds * 1e6, ["us", "ms", "s"])
         return f"{value:g} {unit}"
     minutes, rest_s = divmod(round(seconds), 60)
     if minutes < 60:
@@ -106,20 +107,6 @@ def format_members(role: str, members: Iterable[int]) -> str:
             ranges.append([i, i])
     numbers = ", ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in ranges)
     return f"{role}{'s' if len(ids) > 1 else ''} {numbers}"
-
-
-def _scale(value: float, units: list[str]) -> tuple[float, str]:
-    """Return ``value`` scaled to a suitable unit and rounded to three significant digits, and that unit.
-
-    Rounding comes first, so that 999,700 bytes become 1 MB rather than 1000 kB.
-    """
-    value = float(f"{value:.3g}")
-    last = len(units) - 1
-    for unit in units[:last]:
-        if abs(value) < 1000:
-            return value, unit
-        value = float(f"{value / 1000:.3g}")
-    return value, units[last]
 
 
 def plan_size(plan: Plan) -> str:

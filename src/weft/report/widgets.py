@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
@@ -53,11 +54,13 @@ class LabeledRows:
                 shown = ""
 
 
+@dataclass
 class ProgressBar:
     """A progress bar with a step count and a caption. The bar takes up the remaining width of the line."""
 
-    def __init__(self, step: int, steps: int, caption: str) -> None:
-        self.step, self.steps, self.caption = step, steps, caption
+    step: int
+    steps: int
+    caption: str
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         count = f"{self.step} of {self.steps}"
@@ -113,11 +116,13 @@ def _resample(points: Sequence[float], num: int) -> list[float]:
     return [sum(s) / len(s) for s in stretches]
 
 
+@dataclass
 class CurvePlot:
     """A small line chart, with its maximum and minimum on the left and its current value on the right."""
 
-    def __init__(self, points: Sequence[float], height: int, reached: float) -> None:
-        self.points, self.height, self.reached = points, height, reached
+    points: Sequence[float]
+    height: int
+    reached: float
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         now = Text(format_metric(self.reached), "bold" if math.isfinite(self.reached) else "bold red")

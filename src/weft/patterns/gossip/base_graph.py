@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import zip_longest
+from itertools import combinations, zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -41,9 +41,7 @@ def base_rounds(n: int, most: int) -> list[Partners]:
     """
     peers = list(range(n))
     whole = _by_digits(peers, most)
-    smooth = 1
-    for factor in _factors(n):
-        smooth *= factor if factor <= most + 1 else 1
+    smooth = math.prod(factor for factor in _factors(n) if factor <= most + 1)
     if smooth in (1, n):
         return whole
     parts = [peers[k::smooth] for k in range(smooth)]
@@ -65,7 +63,7 @@ def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
         for first in range(len(peers)):
             if first // stride % size == 0:
                 group = [peers[first + k * stride] for k in range(size)]
-                weights |= {(a, b): 1 / size for k, a in enumerate(group) for b in group[k + 1 :]}
+                weights |= dict.fromkeys(combinations(group, 2), 1 / size)
         result.append(Partners(weights))
         stride *= size
     return result

@@ -61,7 +61,6 @@ class Membership:
         self.asked_to_leave: Callable[[], bool] = lambda: False
         if ctx.elastic.is_joiner:
             self.asked_to_leave = ctx.stop_requested
-        if ctx.elastic.is_joiner:
             self.ctx = replace(ctx, stop_requested=lambda: False)
 
     def train(self) -> Iterator[SafePoint]:

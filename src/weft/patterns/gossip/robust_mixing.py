@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -12,9 +13,11 @@ from weft.comm.link import Link
 from weft.patterns.training.byzantine import ByzantineWorkers, flattened, unflatten_into
 
 
+@dataclass
 class RobustMixing:
-    def __init__(self, link: Link, combine: Combine, attackers: ByzantineWorkers) -> None:
-        self.link, self.combine, self.attackers = link, combine, attackers
+    link: Link
+    combine: Combine
+    attackers: ByzantineWorkers
 
     def mix(
         self,
