@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import json
 import pickle
 import sys
+from argparse import Namespace
 from collections.abc import Iterator, Mapping
+from dataclasses import is_dataclass
 from pathlib import Path
 
 from weft.config import Config
 from weft.job import validation
-from weft.storage.bucket_run import urls_of, working_folder
-from weft.storage.run_folder import CONFIG, RunFolder
+from weft.storage.bucket_run import holds_run, urls_of, working_folder
+from weft.storage.run_folder import RunFolder
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
@@ -69,14 +72,22 @@ def find_bucket_run(
     validation.check_copyable(config)
     command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
     if config.task.pickled:  # by this very process
-        attributes = vars(pickle.loads(config.task.pickled)).items()
-        plain = [(key, value) for key, value in attributes if isinstance(value, int | float | str)]
-        command["task attributes"] = hashlib.sha256(repr(plain).encode()).hexdigest()[:8]
+        attributes = json.dumps(vars(pickle.loads(config.task.pickled)), skipkeys=True, default=_plain_value)
+        command["task attributes"] = hashlib.sha256(attributes.encode()).hexdigest()[:8]
+    if "kernel_launcher" in sys.argv[0]:  # the arguments of Jupyter and Colab name a new file in each session
+        command["arguments"] = ""
 
     for url in urls_of(run_dir, config):
-        if CONFIG in url.entries():  # before the claim, which would outdate another machine's local folder
+        if holds_run(url):  # before the claim, which would outdate another machine's local folder
             check_same_command(RunFolder.open(str(url)), command)
     return working_folder(run_dir or RUNS / name), command
+
+
+def _plain_value(value: object) -> object:
+    """Return what identifies a task's attribute on any machine. A tensor, for example, may be random."""
+    if is_dataclass(type(value)) or isinstance(value, Namespace):
+        return value.__getstate__()
+    return str(value if isinstance(value, Path) else type(value))
 
 
 def check_same_command(folder: RunFolder, command: Mapping[str, str]) -> None:

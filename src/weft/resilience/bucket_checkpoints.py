@@ -28,15 +28,13 @@ from weft.resilience.checkpoint_folder import (
     step_of,
     wrong_files,
 )
-from weft.storage.bucket import BucketPath, Location
+from weft.storage.bucket import UPLOADS, BucketPath, Location
 from weft.storage.bucket_claim import Claim
 from weft.storage.run_folder import CHECKPOINTS, EVENTS
 from weft.storage.stores import Buffer, Store
 from weft.utils.background import in_parallel
 
 logger = logging.getLogger(__name__)
-
-UPLOADS = 8  # files at a time, per host
 
 
 def upload_part(part: Part, source: Store, checkpoint: BucketPath) -> Part:

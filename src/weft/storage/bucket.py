@@ -15,7 +15,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from weft.errors import BucketError, BucketUnavailable, ConfigError
+from weft.errors import BucketError, BucketUnavailable, ConfigError, Interrupted
 from weft.storage.stores import Buffer
 from weft.utils.background import in_background
 from weft.utils.urls import is_url
@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 RETRY_S = 60.0  # how long a failing request is repeated
 REQUEST_S = 600.0  # the clients' own timeouts do not cover a server that stops reading
 PART_BYTES = 16 << 20
+UPLOADS = 8  # files at a time, per host
 MAX_PARTS = 9_000  # S3 allows 10,000 per object
 T = TypeVar("T")
 
@@ -102,6 +103,8 @@ class BucketPath:
             return in_background(partial(method, *args, **kwargs)).result(REQUEST_S)
         except FileNotFoundError:
             raise FileNotFoundError(errno.ENOENT, "it does not exist", self.url) from None
+        except Interrupted:  # from the signal handler
+            raise
         except Exception as error:  # each client library has its own exceptions
             text = f"Cannot access {self}: {str(error).rstrip('.') or type(error).__name__}."
             is_refused = isinstance(error, PermissionError | FileExistsError | ValueError | NotImplementedError)

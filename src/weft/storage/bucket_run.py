@@ -12,20 +12,21 @@ from pathlib import Path
 
 from weft.config import Config
 from weft.errors import RunFolderError, WeftError
-from weft.storage.bucket import PART_BYTES, BucketPath, cache_folder
+from weft.storage.bucket import PART_BYTES, UPLOADS, BucketPath, cache_folder
 from weft.storage.bucket_claim import MIN_LEASE_S, Claim
 from weft.storage.run_folder import (
     CHECKPOINTS,
     CONFIG,
-    LOGS,
+    DATA,
     ORIGIN,
+    PLAN,
     STORED_ENTRIES,
     TOKEN,
     TOKEN_LOCK,
     TRACKERS,
     RunFolder,
 )
-from weft.utils.background import in_background
+from weft.utils.background import in_background, in_parallel
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
 
@@ -64,7 +65,7 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
 
 
 def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack: contextlib.ExitStack) -> None:
-    stored = [url for url in urls if _holds_run(url)]
+    stored = [url for url in urls if holds_run(url)]
     folder.make()
     stack.enter_context(folder.locked(TOKEN_LOCK))  # so a claim with this folder's token is that of a dead launcher
     token = folder.path / TOKEN
@@ -72,12 +73,13 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
         token.write_text(secrets.token_hex(8))
     claims = [Claim(url, token.read_text(), deadline_s) for url in urls]
 
-    # The local folder is outdated if the run has continued elsewhere, or was deleted from its bucket.
-    if folder.url and not (claims[0].is_own_folder and (folder.url in stored or folder.result() is None)):
+    # The local folder is outdated if the run has continued elsewhere, was deleted from its bucket, or saved nothing.
+    is_resumable = any(folder.checkpoints.iterdir()) and not folder.result()
+    if folder.url and not (claims[0].is_own_folder and (folder.url in stored or is_resumable)):
         folder.remove(CONFIG, *STORED_ENTRIES, CHECKPOINTS)
         folder.make()
     has_run = RunFolder.holds_run(folder.path)
-    copies = [RunFolder.open(str(url)) for url in stored]
+    copies = [RunFolder.open(str(url)) for url in stored if not (has_run and url == folder.url)]
     if len({each.origin().id for each in [folder, *copies] if RunFolder.holds_run(each.path)}) > 1:
         raise RunFolderError(f"{stored[-1]} already contains another run. Choose another --checkpoint-copy.")
     for claim in claims:
@@ -88,36 +90,43 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
     folder.claims = [stack.enter_context(claim) for claim in claims]
     if stored and not has_run:
         folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))  # which marks the download as complete
-        claims[urls.index(stored[0])].synced = _modification_times(folder)
+        claims[urls.index(stored[0])].synced = _modification_times(folder, *STORED_ENTRIES)
+    if folder.result():  # a finished run uploads no checkpoints, so an emptied bucket would get only the result
+        folder.claims = [claim for claim in claims if claim.url in stored]
 
 
-def _holds_run(url: BucketPath) -> bool:
+def holds_run(url: BucketPath) -> bool:
     """Return True if ``url`` holds a run. Raise RunFolderError if a new run would overwrite other objects there."""
-    entries = url.entries()
-    taken = entries.keys() & {*STORED_ENTRIES, CHECKPOINTS} - {LOGS}
-    if taken and ORIGIN not in entries:
+    taken = url.entries().keys() & {*STORED_ENTRIES, CHECKPOINTS}
+    if CONFIG in taken and taken & {ORIGIN, PLAN}:
+        return True
+    if ORIGIN in taken:
+        taken -= {ORIGIN, PLAN, DATA}  # a first upload that was interrupted
+    if taken:
         raise RunFolderError(f"{url} already contains {min(taken)}, which a run would overwrite. Choose another URL.")
-    return CONFIG in entries
+    return False
 
 
-def _modification_times(folder: RunFolder) -> dict[str, int]:
+def _modification_times(folder: RunFolder, *names: str) -> dict[str, int]:
     paths = []
-    for name in STORED_ENTRIES:
+    for name in names:
         within = "*/bookmark.json" if name == TRACKERS else "**/[!.]*"  # a tracker's own files may hold credentials
         paths += [folder.path / name, *(folder.path / name).glob(within)]
     return {str(path.relative_to(folder.path)): path.stat().st_mtime_ns for path in paths if path.is_file()}
 
 
 def upload_files(folder: RunFolder, claim: Claim) -> None:
-    """Upload the files that have changed, except for checkpoints."""
+    """Upload the files that have changed, or that are missing or truncated in the bucket, except for checkpoints."""
+    sizes = claim.url.entries()
 
     def upload(name: str) -> None:
-        claim.check()
         path = folder.path / name
-        with path.open("rb") as file:
-            (claim.url / name).write_chunks(iter(partial(file.read, PART_BYTES), b""), path.stat().st_size)
+        status = path.stat()
+        if claim.synced.get(name) != status.st_mtime_ns or ("/" not in name and sizes.get(name) != status.st_size):
+            claim.check()
+            with path.open("rb") as file:
+                (claim.url / name).write_chunks(iter(partial(file.read, PART_BYTES), b""), status.st_size)
+            claim.synced[name] = status.st_mtime_ns
 
-    for name, modified in _modification_times(folder).items():
-        if claim.synced.get(name) != modified:
-            claim.url.retry(partial(upload, name))
-            claim.synced[name] = modified
+    for entry in STORED_ENTRIES:
+        in_parallel(claim.url.retry, [partial(upload, name) for name in _modification_times(folder, entry)], UPLOADS)

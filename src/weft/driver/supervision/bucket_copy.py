@@ -12,6 +12,7 @@ from pathlib import Path
 from weft.config import Config
 from weft.driver.supervision.snapshots import Snapshots
 from weft.errors import BucketError, Interrupted, WeftError
+from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path
 from weft.report.run_log import RunLog
 from weft.resilience.bucket_checkpoints import publish_upload, upload_part
@@ -21,6 +22,7 @@ from weft.storage.bucket_run import upload_files
 from weft.storage.run_folder import CHECKPOINTS
 from weft.storage.stores import FileStore
 from weft.utils.background import in_background, in_parallel
+from weft.utils.shell_commands import weft_command
 
 RETRY_S = 2.0
 NOTICE_S = 5.0
@@ -42,6 +44,7 @@ class BucketCopy:
         self._job: Future[None] | None = None
         self._error = ""  # of the latest upload
         self._failing_since = 0.0
+        self._failed_at = 0.0
         if self.snapshots is not None:
             check = partial(self.snapshots.call, method="check_bucket", url=str(claim.url))
             in_parallel(check, self.snapshots.session.connected_hosts)
@@ -56,6 +59,7 @@ class BucketCopy:
                 self._error = ""
             except (WeftError, OSError) as error:
                 self._error = str(error)
+                self._failed_at = time.monotonic()
                 self.is_due = True
             self._job = None
 
@@ -76,18 +80,23 @@ class BucketCopy:
         has_warned = False
         self.poll()
         while self._job is not None:
-            time.sleep(0.05)
-            self.log.on_idle()
-            self.poll()
             now = time.monotonic()
             if now - begun > NOTICE_S and not has_warned:
                 has_warned = True
-                self.log.emit("warning", text=f"Waiting for the last checkpoint to reach {self.claim.url}.")
-            if should_give_up() or (self._failing_since and now - max(begun, self._failing_since) > outage_s):
+                text = f"Waiting for the last checkpoint to reach {self.claim.url}. A second Ctrl-C cancels the upload."
+                self.log.emit("warning", text=text)
+
+            # While the bucket responds, an upload may take any time, even if the previous one has failed.
+            failed_at = now if self.claim.is_overdue else self._failed_at
+            if should_give_up() or (self._failing_since and failed_at - max(begun, self._failing_since) > outage_s):
+                folder = self.log.folder
+                remedy = "repeat the command" if folder.url else f"run `{weft_command('resume', folder.path)}`"
                 raise (Interrupted if should_give_up() else BucketError)(
-                    f"The last checkpoint has not reached {self.claim.url}. To upload it, repeat the command on this "
-                    "machine."
+                    f"The last checkpoint has not reached {self.claim.url}. To upload it, {remedy} on this machine."
                 )
+            time.sleep(0.05)
+            self.log.on_idle()
+            self.poll()
 
     def _update(self) -> None:
         if self._error:
@@ -121,6 +130,7 @@ class BucketCopy:
     def _upload_from_disk(self, path: Path, stack: contextlib.ExitStack) -> Callable[[], None]:
         """Return a function that uploads a checkpoint. Its files are opened now, because the run may prune it."""
         manifest = read_encoded_manifest(path)
+        allow_open_files(1 << 16)  # each worker has several
         files = {part.file: stack.enter_context(path_of(path, part.file).open("rb")) for part in manifest.parts}
         source = FileStore(lambda name: descriptor_path(files[name].fileno()))
         return partial(publish_upload, manifest, lambda part, to: upload_part(part, source, to), self.claim, self.keep)

@@ -88,7 +88,7 @@ def supervise(
 
             # Wait for the last checkpoint, unless the user interrupts again, and record the result.
             saver.flush(should_give_up=lambda: interrupts.count > signals)
-            saver.wait_for_uploads(should_give_up=lambda: interrupts.count > signals)
+            saver.wait_for_uploads(should_give_up=lambda: interrupts.count > 1)  # the first may announce a preemption
             check_finished(run)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
             folder.write(RESULT, result.as_json())
