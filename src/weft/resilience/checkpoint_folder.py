@@ -314,13 +314,15 @@ NAME = re.compile(r"step-(\d{8,})(?:-(\d+))?")
 
 
 def _named(root: L) -> Iterator[tuple[int, int, L]]:
+    name: str
     names: Collection[str] = ()
     if isinstance(root, BucketPath):
         names = root.entries()
     elif root.is_dir():
         names = os.listdir(root)
     for name in filter(NAME.fullmatch, names):
-        yield *_number(root / name), root / name
+        step, times = _number(root / name)
+        yield step, times, root / name
 
 
 def _number(path: Location) -> tuple[int, int]:
