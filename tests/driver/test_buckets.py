@@ -286,6 +286,8 @@ def test_a_private_run_rejects_a_url(s3):
 
 def test_another_scheme_works(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with pytest.raises(RunFolderError, match="run folder itself"):
+        train(tmp_path, checkpoint_copy=f"file://{tmp_path}")
     fail(f"file://{tmp_path}/run")
     shutil.rmtree(bucket.cache_folder())
     assert train(f"file://{tmp_path}/run").resumed_at == 8

@@ -80,8 +80,12 @@ class BucketPath:
         return BucketPath(self.url.rpartition("/")[0])
 
     @property
+    def root(self) -> BucketPath:
+        return BucketPath("/".join(self.url.split("/")[:3]))
+
+    @property
     def fs(self) -> Any:
-        return file_system("/".join(self.url.split("/")[:3]), os.getpid())
+        return file_system(self.root.url, os.getpid())
 
     def retry(self, work: Callable[[], T]) -> T:
         """Return the result of ``work``, and repeat it after throttling, server errors and timeouts."""

@@ -63,6 +63,12 @@ class Claim:
         self._released = threading.Event()
 
         number, previous = newest_claim(url)
+        if not number:  # some servers would create a missing bucket on the first write
+            try:
+                with contextlib.suppress(BucketError):  # the user's permissions may end at the prefix
+                    url.root.call("info")
+            except FileNotFoundError:
+                raise BucketError(f"The bucket {url.root} does not exist. Create it, or correct the URL.") from None
         self.number = number + 1
         self.is_own_folder = previous.token == token
         if previous.lease_s and not self.is_own_folder and time.time() - previous.renewed_at < STALE_S:
@@ -76,8 +82,6 @@ class Claim:
     def __enter__(self) -> Claim:
         try:
             self._write("create")
-        except FileNotFoundError:
-            raise BucketError(f"The bucket of {self.url} does not exist. Create it, or correct the URL.") from None
         except BucketError:
             if newest_claim(self.url)[0] < self.number:  # otherwise, a rival or a repeated request has created it
                 raise

@@ -65,6 +65,10 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
 
 
 def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack: contextlib.ExitStack) -> None:
+    if folder.path.resolve() in [
+        Path(str(url).partition("://")[2]).resolve() for url in urls if "file" in url.fs.protocol
+    ]:
+        raise RunFolderError("--checkpoint-copy is the run folder itself. Choose another place.")
     stored = [url for url in urls if holds_run(url)]
     folder.make()
     stack.enter_context(folder.locked(TOKEN_LOCK))  # so a claim with this folder's token is that of a dead launcher
