@@ -1,6 +1,7 @@
 """Data in a bucket gives the same records as local files."""
 
 import glob
+import multiprocessing
 import os
 import shutil
 import threading
@@ -125,6 +126,38 @@ def test_an_outage_that_outlasts_the_retries(s3, tmp_path, monkeypatch, mirror):
     monkeypatch.setattr(bucket, "RETRY_S", -1)
     assert read_all(reader) == read_all(Reader(local, local.scan()))
     assert ("Using the copy" if mirror else "Waiting") in warnings[0]
+    if not mirror:
+        monkeypatch.setattr("weft.data.shards.OUTAGE_S", 0.05)
+        warnings.clear()
+        with pytest.raises(DataError, match="unreachable"):
+            Reader(shards, reader.index, lambda text: None)[0]
+
+
+@pytest.mark.full
+@pytest.mark.multiprocess
+def test_a_text_corpus_is_sampled_and_can_be_read_after_a_fork(s3, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("weft.data.shards.PROGRESS_FILES", 2)
+    rng = np.random.default_rng(0)
+    texts = [rng.bytes(int(size)).hex() for size in rng.lognormal(6, 1, 24_000)]
+    table = pa.table({"text": texts, "language": ["en"] * len(texts)})
+    parquet.write_table(table, tmp_path / "a.parquet", row_group_size=1000)
+    parquet.write_table(table, tmp_path / "b.parquet")
+    parquet.write_table(table[:5], tmp_path / "c.parquet")
+    upload(s3, tmp_path)
+    shards = Shards(f"{s3.url}/*.parquet")
+    reader = Reader(shards, shards.scan())
+    assert s3.bytes_served < 2 * table.nbytes / 3
+    assert "Indexed 2 of 3" in caplog.text
+    assert reader.index.part_sizes() == Shards(f"{tmp_path}/*.parquet").scan().part_sizes()
+
+    def check(*rows):
+        assert [reader[row]["text"] for row in rows] == [texts[row % len(texts)] for row in rows]
+
+    check(9000)
+    child = multiprocessing.get_context("fork").Process(target=check, args=(10_000, 40_000), daemon=True)
+    child.start()
+    child.join(30)
+    assert child.exitcode == 0
 
 
 @pytest.mark.ci

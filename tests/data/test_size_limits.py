@@ -86,10 +86,27 @@ TEXTS = [f"{k % 5}{'x' * 1000}" for k in range(4000)]
         (pa.array([[text] for text in TEXTS]), {"row_group_size": 1500}),
         (pa.array([""] * 3072 + TEXTS[:928]), {}),
         (pa.FixedSizeListArray.from_arrays(pa.array(np.zeros(4000 * 128, "f8")), 128), {}),
+        (pa.array([f"{k:1000}" for k in range(4000)]), {}),
+        (pa.array([f"{k // 5:1000}" for k in range(4000)]), {}),
+        (pa.array([f"{k:1000}" for k in range(2000)] + TEXTS[:2000]), {"row_group_size": 2000}),
     ],
-    ids=["repeated text", "categories", "shared prefixes", "lists of text", "text at the end", "zeros"],
+    ids=[
+        "repeated text",
+        "categories",
+        "shared prefixes",
+        "lists of text",
+        "text at the end",
+        "zeros",
+        "unique",
+        "five times",
+        "repeats later",
+    ],
 )
-def test_parquet_parts_are_bounded_by_their_decoded_size(values: pa.Array, options: dict, tmp_path: Path) -> None:
+@pytest.mark.parametrize("measured_bytes", [0, 4 * MB])
+def test_parquet_parts_are_bounded_by_their_decoded_size(
+    values: pa.Array, options: dict, tmp_path: Path, monkeypatch, measured_bytes: int
+) -> None:
+    monkeypatch.setattr("weft.data.formats.MEASURED_FILE_BYTES", measured_bytes)
     parquet.write_table(pa.table({"id": range(4000), "x": values}), tmp_path / "t.parquet", **options)
     reader = open_shards(tmp_path / "t.parquet", buffer_mb=4)
     assert max(reader.index.part_sizes()[-2:]) * 1000 < 1.2 * 4 * MB / GROUP

@@ -38,7 +38,7 @@ TaskSettings = Annotated[
     ),
 ]
 Data = Annotated[
-    str | None, typer.Option(metavar="FILE", help="Shorthand for -t data=FILE. Takes a file or a quoted glob.")
+    str | None, typer.Option(metavar="FILE", help="Shorthand for -t data=FILE. Takes a file, URL or quoted glob.")
 ]
 PatternSettings = Annotated[
     list[str],

@@ -468,9 +468,10 @@ class Parquet(_ColumnarFormat):
             }
         filled = [k for k, group in enumerate(groups) if group.num_rows]
         sizes = []
+        samples: list[float] | None = [] if file_size(file) > MEASURED_FILE_BYTES else None
         for k in filled:
             with _parquet_errors(f"{path}, row group {k}"):
-                sizes.append(_decoded_sizes(opened, k, most))
+                sizes.append(_decoded_sizes(opened, k, most, samples))
         if all(sum(nbytes for _, nbytes in group) <= most for group in sizes):
             return Scan(schema, [*filled, len(groups)], [groups[k].num_rows for k in filled])
         rows, nbytes = np.array([stretch for group in sizes for stretch in group]).T
@@ -504,31 +505,49 @@ WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96"
 #: Encodings that store a repeated string or prefix once, so the metadata does not bound the decoded size.
 SHARED_STRINGS = {"PLAIN_DICTIONARY", "RLE_DICTIONARY", "DELTA_BYTE_ARRAY"}
 SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch when measuring strings
+MEASURED_FILE_BYTES = 4 << 20  # sampling a smaller file would save little
+TEXT_ROW_BYTES = 32  # fewer stored bytes per row may be mostly references to a dictionary
 
 
-def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
+def _decoded_sizes(parquet: Any, index: int, most: int, samples: list[float] | None) -> list[tuple[int, float]]:
     """Estimate how much memory a Parquet row group takes once it is decoded.
 
     Parquet records only the encoded size, which can be thousands of times smaller. The size of a numeric column can be
     computed from its length, but dictionary-encoded strings have to be read and measured.
 
+    Text is not read if its stored size per row is within a factor of two of a sample's decoded size, because it is then
+    hardly repeated. The first call for a file adds that size to ``samples``. With None, all strings are measured.
+
     Returns:
         A (number of rows, bytes) pair for each consecutive chunk of the row group.
     """
-    group, known, strings = parquet.metadata.row_group(index), 0, list[str]()
+    group = parquet.metadata.row_group(index)
+    known = stored = 0
+    strings = []
     for k in range(group.num_columns):
         column = group.column(k)
         if column.physical_type == "BYTE_ARRAY" and SHARED_STRINGS & set(column.encodings):
             strings.append(column.path_in_schema)
+            stored += column.total_uncompressed_size
         else:
             width = WIDTHS.get(column.physical_type) or max(4, parquet.schema.column(k).length)
             known += max(column.total_uncompressed_size, column.num_values * width)
     if not strings:
         return [(group.num_rows, known)]
-    sample = next(_tables(parquet, SAMPLED_ROWS, row_groups=[index], columns=strings))
-    row_bytes = max(1, sample.nbytes // sample.num_rows, group.total_byte_size // group.num_rows)
-    tables = _tables(parquet, max(1, min(MEASURED_ROWS, most // row_bytes)), row_groups=[index], columns=strings)
-    return [(t.num_rows, t.nbytes + known * t.num_rows / group.num_rows) for t in tables if t.num_rows]
+
+    def tables() -> Iterator[Any]:
+        head = next(_tables(parquet, SAMPLED_ROWS, row_groups=[index], columns=strings))
+        row_bytes = max(1, head.nbytes // len(head), group.total_byte_size // group.num_rows)
+        return _tables(parquet, max(1, min(MEASURED_ROWS, most // row_bytes)), row_groups=[index], columns=strings)
+
+    if samples is not None and stored > TEXT_ROW_BYTES * group.num_rows:
+        if not samples:
+            sample = next(tables())
+            samples.append(sample.nbytes / len(sample))
+        expected = samples[0] * group.num_rows
+        if 0.5 < expected / stored < 2:
+            return [(group.num_rows, known + max(stored, expected))]
+    return [(t.num_rows, t.nbytes + known * t.num_rows / group.num_rows) for t in tables() if t.num_rows]
 
 
 def _without_dictionaries(schema: Any) -> Any:

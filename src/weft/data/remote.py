@@ -156,6 +156,7 @@ def file_size(file: BinaryIO) -> int:
 
 
 def absolute(path: str) -> str:
+    """Return the path as indexes store it. Unlike ``bucket.absolute``, this collapses ".."."""
     return BucketPath.parse(path).url if is_url(path) else os.path.abspath(path)
 
 

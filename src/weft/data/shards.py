@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import glob
 import io
+import logging
 import os
+import time
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -30,10 +32,14 @@ from weft.data.tables.encodings import AUTO
 from weft.data.tables.files import open_file, uncompressed_name
 from weft.data.tables.layout import TableOptions
 from weft.errors import BucketUnavailable, ConfigError, DataError
+from weft.utils.background import in_parallel
 from weft.utils.urls import is_url
 
 GROUP = 16  # number of parts that are held in memory and shuffled together
 MB = 1 << 20
+SCAN_THREADS = 8  # each may hold a part in memory and a table on disk
+PROGRESS_FILES = 100  # files between progress messages
+OUTAGE_S = 6 * 3600  # how long a reader waits for an object store
 
 
 class Index(msgspec.Struct, frozen=True):
@@ -208,7 +214,7 @@ class Shards:
         paths = self.files()
         scans: Iterable[tuple[str, Scan, FileIndex]]
         if self.locations or checksums or any(map(is_url, paths)):
-            scans = [scan_copies(self._copies(path), self._scan_open, warn) for path in paths]
+            scans = _map_files(lambda path: scan_copies(self._copies(path), self._scan_open, warn), paths)
             format = self._format([good for good, _, _ in scans])  # a ZIP archive must be intact to show its format
         else:
             format, scans = self._format(paths), map(self._scan_file, paths)
@@ -409,7 +415,10 @@ class Reader:
             self._blocks.popitem(last=False)
         which = int(np.searchsorted(self._file_first, part, side="right")) - 1
         entry = self.index.files[which]
+        deadline = time.monotonic() + OUTAGE_S
         while part not in self._blocks:  # an outage may last longer than the retries
+            if time.monotonic() > deadline:
+                raise DataError(f"{entry.path} has been unreachable for hours. Resume the run when its store is back.")
             with suppress(BucketUnavailable), self.shards._open(entry, self._failed, self.warn) as file:
                 plain = self._unpacked.get((os.getpid(), entry.path)) or self.format.plain(file, entry)
                 if plain is not file:
@@ -417,6 +426,18 @@ class Reader:
                 number = part - int(self._file_first[which])
                 self._blocks[part] = self.format.read(plain, entry, number, self.index.schema)
         return self._blocks[part]
+
+
+def _map_files(work: Callable[[str], Any], paths: list[str]) -> list[Any]:
+    """Apply ``work`` to each file. Objects are processed in parallel, with progress messages."""
+    if not is_url(paths[0]):
+        return list(map(work, paths))
+    results = []
+    for done in range(0, len(paths), PROGRESS_FILES):
+        if done:
+            logging.getLogger(__name__).warning("Indexed %d of %d files.", done, len(paths))
+        results += in_parallel(work, paths[done : done + PROGRESS_FILES], SCAN_THREADS)
+    return results
 
 
 def check_files_exist(paths: str) -> None:
