@@ -89,6 +89,7 @@ TEXTS = [f"{k % 5}{'x' * 1000}" for k in range(4000)]
         (pa.array([f"{k:1000}" for k in range(4000)]), {}),
         (pa.array([f"{k // 5:1000}" for k in range(4000)]), {}),
         (pa.array([f"{k:1000}" for k in range(2000)] + TEXTS[:2000]), {"row_group_size": 2000}),
+        (pa.array([f"{k:100}" for k in range(3072)] + TEXTS[:1] * 928), {}),
     ],
     ids=[
         "repeated text",
@@ -100,6 +101,7 @@ TEXTS = [f"{k % 5}{'x' * 1000}" for k in range(4000)]
         "unique",
         "five times",
         "repeats later",
+        "boilerplate",
     ],
 )
 @pytest.mark.parametrize("measured_bytes", [0, 4 * MB])

@@ -173,8 +173,7 @@ class Npy(Format):
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         dtype = np.dtype(schema["dtype"])
         out = np.empty((entry.counts[part], *schema["shape"]), dtype)
-        file.seek(entry.cuts[part])
-        _read_into(file, out, entry)
+        _read_into(file, out, entry, part)
         return ArrayRows(out if dtype.isnative else out.astype(dtype.newbyteorder("=")))
 
 
@@ -232,8 +231,7 @@ class Windows(Format):
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
         data = np.empty((entry.counts[part] - 1) * self.stride + self.size, np.uint8)
-        file.seek(entry.cuts[part])
-        _read_into(file, data, entry)
+        _read_into(file, data, entry, part)
         return ArrayRows(np.lib.stride_tricks.sliding_window_view(data, self.size)[:: self.stride])
 
 
@@ -455,7 +453,7 @@ class Parquet(_ColumnarFormat):
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
         with _parquet_errors(path):
             opened = _parquet(file)
-            groups = [opened.metadata.row_group(k) for k in range(opened.metadata.num_row_groups)]
+            groups = list(map(opened.metadata.row_group, range(opened.num_row_groups)))
             missing = {
                 column.path_in_schema
                 for group in groups
@@ -542,8 +540,13 @@ def _decoded_sizes(parquet: Any, index: int, most: int, samples: list[float] | N
 
     if samples is not None and stored > TEXT_ROW_BYTES * group.num_rows:
         if not samples:
-            sample = next(tables())
-            samples.append(sample.nbytes / len(sample))
+            rows = nbytes = 0
+            for table in tables():
+                rows += len(table)
+                nbytes += table.nbytes
+                if nbytes > 2 * CHUNK:  # by default, writers stop sharing strings once the dictionary has 1 MiB
+                    break
+            samples.append(nbytes / rows)
         expected = samples[0] * group.num_rows
         if 0.5 < expected / stored < 2:
             return [(group.num_rows, known + max(stored, expected))]
@@ -673,14 +676,16 @@ def _offsets(begin: int, counts: list[int], stride: int) -> list[int]:
 
 
 def _read_span(file: BinaryIO, entry: FileIndex, part: int) -> bytes:
-    file.seek(entry.cuts[part])
-    data = file.read(entry.cuts[part + 1] - entry.cuts[part])
-    if len(data) != entry.cuts[part + 1] - entry.cuts[part]:
+    begin, end = entry.cuts[part : part + 2]
+    file.seek(begin)
+    data = file.read(end - begin)
+    if len(data) != end - begin:
         raise _truncated_error(entry)
     return data
 
 
-def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex) -> None:
+def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex, part: int) -> None:
+    file.seek(entry.cuts[part])
     if out.nbytes and file.readinto(out.reshape(-1).view(np.uint8).data) != out.nbytes:  # type: ignore[attr-defined]
         raise _truncated_error(entry)
 

@@ -13,6 +13,7 @@ import logging
 import os
 import time
 import warnings
+from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -335,7 +336,8 @@ class Shards:
         return formats[0]
 
     def __repr__(self) -> str:
-        return f"Shards({_describe_paths(self.paths)})"
+        first, *others = self.paths
+        return f"Shards({first} and {len(others)} more)" if others else f"Shards({first})"
 
 
 class Reader:
@@ -401,8 +403,8 @@ class Reader:
             values = records[name]
             if isinstance(values, np.ndarray) and values.dtype.kind == "f" and np.isnan(values).any():
                 number = int(numbers[np.isnan(values).argmax()])
-                part = int(np.searchsorted(self._first, number, side="right")) - 1
-                which = int(np.searchsorted(self._file_first, part, side="right")) - 1
+                part = bisect(self._first, number) - 1
+                which = bisect(self._file_first, part) - 1
                 place = number - int(self._first[self._file_first[which]]) + 1
                 return f"{self.index.files[which].path}, record {place}, has no value in column {name!r}"
         return ""
@@ -413,7 +415,7 @@ class Reader:
             return self._blocks[part]
         while len(self._blocks) >= GROUP:
             self._blocks.popitem(last=False)
-        which = int(np.searchsorted(self._file_first, part, side="right")) - 1
+        which = bisect(self._file_first, part) - 1
         entry = self.index.files[which]
         deadline = time.monotonic() + OUTAGE_S
         while part not in self._blocks:  # an outage may last longer than the retries
@@ -495,7 +497,3 @@ def recorded_option(file: FileIndex, option: str) -> str:
 
 def _record(columns: Lazy, k: int) -> Lazy:
     return Lazy(columns, lambda name: columns[name][k], 1)
-
-
-def _describe_paths(paths: Sequence[str]) -> str:
-    return paths[0] if len(paths) == 1 else f"{paths[0]} and {len(paths) - 1} more"
