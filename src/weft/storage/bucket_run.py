@@ -106,7 +106,7 @@ def holds_run(url: BucketPath) -> bool:
         return True
     if ORIGIN in taken:
         taken -= {ORIGIN, PLAN, DATA}  # a first upload that was interrupted
-    taken = {name for name in taken if (url / name).call("find")}  # some servers keep listing an emptied prefix
+    taken = {name for name in taken if (url / name).call("du")}  # some servers keep listing an emptied prefix
     if taken:
         raise RunFolderError(f"{url} already contains {min(taken)}, which a run would overwrite. Choose another URL.")
     return False
