@@ -49,6 +49,12 @@ ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 #: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
 ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
 ELSEWHERE += ("weft doctor",)  # tests/tools/doctor/ runs it
+#: Commands that are only parsed, because they also run with more arguments: here, or in tests/scripts/ddp/.
+REPEATED = {
+    "weft compare digits",
+    "weft probe codelm -t size=small --workers 2",
+    "weft launch --workers 2 examples/unmodified/with_ddp.py --epochs 2",
+}
 CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
 #: Arguments that threads cannot run, or whose point is the link between processes.
 NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}
@@ -115,7 +121,7 @@ def commands() -> list[Any]:
     found: dict[str, str] = {}
     for block in blocks():
         for command in commands_in(block.text) if block.kind == "console" else ():
-            if not command.startswith(ELSEWHERE) and " --hosts " not in command:
+            if not command.startswith(ELSEWHERE) and " --hosts " not in command and command not in REPEATED:
                 found.setdefault(command, block.page)
     return [
         pytest.param(page, command, marks=marks_of(page, not runs_in_threads(page, command)), id=command[:70])

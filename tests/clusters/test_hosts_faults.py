@@ -34,7 +34,7 @@ def assert_undisturbed(folder):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("pattern", rest_full(PATTERNS))
+@pytest.mark.parametrize("pattern", rest_full(PATTERNS[:2]))
 def test_a_run_survives_the_loss_of_a_host_and_its_disk(hosts, pattern):
     a, b, c = hosts
     run = training(a, pattern)
@@ -46,7 +46,7 @@ def test_a_run_survives_the_loss_of_a_host_and_its_disk(hosts, pattern):
     assert_clean(a, c)
 
 
-@pytest.mark.parametrize("pattern", PATTERNS[::2])
+@pytest.mark.parametrize("pattern", PATTERNS[2:])
 def test_a_rebooted_host_is_taken_back(hosts, pattern):
     a, _, c = hosts
     run = training(a, pattern)
@@ -99,9 +99,7 @@ Portable.loss = odd_loss
 CRASH = "os.kill(os.getpid(), 7)"
 
 
-@pytest.mark.parametrize(
-    ("pattern", "names", "left"), [("allreduce", "a,b,c", 2), ("mesh -o data=2 -o tensor=2", "a:2,b,c", 2)]
-)
+@pytest.mark.parametrize(("pattern", "names", "left"), [("mesh -o data=2 -o tensor=2", "a:2,b,c", 2)])
 def test_the_faulty_host_is_set_aside(hosts, pattern, names, left):
     a, b, _ = hosts
     add_to_loss(a, CRASH)

@@ -68,17 +68,15 @@ DECISIONS = {
     signal.SIGTERM: "Stopping the processes",
     signal.SIGINT: "Stopping the processes",
 }
-CASES = [
-    pytest.param(
-        route,
-        number,
-        id=f"{route}-{number.name}",
-        marks=[pytest.mark.ci] if number == signal.SIGSTOP and route in ("task", "script") else [],
-    )
-    for route in COMMANDS
-    for number in DECISIONS
-    if route != "preflight" or number in (signal.SIGKILL, signal.SIGSTOP)
-]
+#: The routes share the monitor, so each one that trains gets one fault of a worker and one stop signal.
+SIGNALS = {
+    "task": (signal.SIGKILL, signal.SIGTERM),
+    "script": (signal.SIGSTOP, signal.SIGTERM),
+    "task trial": (signal.SIGSTOP, signal.SIGINT),
+    "script trial": (signal.SIGKILL, signal.SIGINT),
+    "preflight": (signal.SIGKILL, signal.SIGSTOP),
+}
+CASES = [pytest.param(route, number, id=f"{route}-{number.name}") for route in COMMANDS for number in SIGNALS[route]]
 
 
 def wait_until(condition, launcher, log):

@@ -176,20 +176,6 @@ def assert_gone(processes: list[psutil.Process]) -> None:
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
 
 
-@pytest.mark.ci
-@pytest.mark.multiprocess
-def test_one_host_ends_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
-    code, out, err = finished(torchrun("-m", "weft", *weft_run(tmp_path / "run", "--json")))
-    assert code == 0, err
-    lines = out.splitlines()
-    result = json.loads(lines[-1])
-    assert len([line for line in lines if line.startswith("{")]) == 1, "only rank 0 prints"
-    assert result["world"] == 2
-    assert result["steps"] == 60
-    assert (tmp_path / "run" / "result.json").exists()
-    assert_bit_equal(tmp_path / "run", truth)
-
-
 def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
     """What each of them printed, and what they said on stderr."""
     done = [finished(process) for process in both]

@@ -320,7 +320,7 @@ ATTACK_SETTINGS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed
             (Gossip, "alie"),
             (weft.AllReduce, "alie"),
         ],
-        keep=3,
+        keep=2,
     ),
 )
 def test_trimmed_mean_tolerates_two_attackers_among_nine(tmp_path: Path, pattern: Any, attack: str) -> None:

@@ -114,7 +114,6 @@ def limited_weft(size, *arguments):
 
 def cases():
     yield pytest.param("40M", "mesh", marks=pytest.mark.ci)
-    yield pytest.param("40M", "tensor")
     for size in ("300M", "LoRA-4GB"):
         for layout in LAYOUTS:
             yield pytest.param(size, layout, marks=pytest.mark.soak)

@@ -578,18 +578,23 @@ def test_a_run_setting_takes_effect(tmp_path: Path, baseline: Any, case: Case) -
     assert_effect(case, baseline(case), train_with_setting(tmp_path, case))
 
 
+#: These cases of mesh have the same layout, task and effect as those of sharded, tensor and pipeline.
+REPEATED_BY_MESH = {"reshard", "sequence"} | {each.name for each in (*step_cases("mesh"), *pipeline_cases("mesh"))}
+DISTINCT_CASES = [each for each in OPTION_CASES if each.pattern != "mesh" or each.name not in REPEATED_BY_MESH]
+
+
 @pytest.mark.full
-@pytest.mark.parametrize("case", list(parameter_sets(OPTION_CASES + SETTING_CASES)))
+@pytest.mark.parametrize("case", list(parameter_sets(DISTINCT_CASES + SETTING_CASES)))
 def test_a_case_fails_if_its_setting_is_ignored(baseline: Any, case: Case) -> None:
     with pytest.raises(AssertionError, match="lacks its effect"):
         assert_effect(case, baseline(case), baseline(case, repetition=1))
 
 
-COMBINATION_OPTIONS = {"mesh": "sharded=2", "federated": "sample=2 local_steps=1"}
+COMBINATION_OPTIONS = {"federated": "sample=2 local_steps=1"}
 COMBINATIONS = [
     each
     for pattern in PATTERNS
-    if pattern != "allreduce"
+    if pattern not in ("allreduce", "mesh")  # a mesh runs the code of its axes' patterns
     for each in training_cases(pattern, COMBINATION_OPTIONS.get(pattern, ""))
     if not (each.name == "partition" and pattern in ("tensor", "pipeline"))  # there is only one shard
 ]

@@ -199,7 +199,7 @@ weft.run(Slow(), workers=2, steps=120, batch=25, dtype="float64", link=sys.argv[
 @pytest.mark.parametrize(
     ("limited", "link"),
     [
-        ("python", "shm"),
+        pytest.param("python", "shm", marks=pytest.mark.full),
         pytest.param("kernel", "shm", marks=needs_seccomp),
         pytest.param("kernel", "gloo", marks=[needs_seccomp, pytest.mark.full]),
     ],

@@ -370,7 +370,7 @@ class Lora(weft.Task):
         return torch.optim.AdamW(params, lr=1e-3)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.filterwarnings("error:.*Lora.loss.*:UserWarning")
 def test_lora_on_a_bfloat16_model_passes_without_a_warning(tmp_path):

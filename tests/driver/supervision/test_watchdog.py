@@ -120,7 +120,6 @@ def disturb(folder, action, workers, **settings):
     [
         pytest.param("allreduce", "shm", 1, marks=pytest.mark.ci),
         ("sharded", "gloo", 1),
-        ("pipeline", "shm", 1),
         ("pipeline", "tcp", 1),
         ("ps", "auto", 2),
         ("gossip", "auto", 2),

@@ -81,10 +81,15 @@ def test_the_result_is_that_of_torchrun(tmp_path, kind):
     assert json.loads((tmp_path / "run" / "plan.json").read_text())["choices"]["link"] in ("shm", "tcp")
 
 
+# Rounds at the end of each epoch add to the scheduled ones. Top-k sends indices, and small tensors in full.
+LOCAL_SGD = ("-p localsgd -o every=10", 0.09, 0.16)
+TOP_K = ("--compress topk:0.01", 0.01, 0.25)
+
+
 @pytest.mark.parametrize(
-    ("options", "low", "high"),
-    # Rounds at the end of each epoch add to the scheduled ones. Top-k sends indices, and small tensors in full.
-    [("-p localsgd -o every=10", 0.09, 0.16), ("--compress topk:0.01", 0.01, 0.25)],
+    ("kind", "options", "low", "high"),
+    [("ddp", *TOP_K), ("accelerate", *LOCAL_SGD), ("trainer", *LOCAL_SGD), ("lightning", *TOP_K)],
+    indirect=["kind"],
 )
 def test_it_trains_with_fewer_bytes(tmp_path, kind, options, low, high):
     metric = ["--metric", "val_accuracy=accuracy (.*)"] * (kind == "ddp")
