@@ -112,10 +112,8 @@ def continue_restarted_job(
         observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
         return result
     before = folder.config()
-    requested = config
-    config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[])
-    if folder.claims:
-        config = msgspec.structs.replace(config, **{name: getattr(requested, name) for name in MACHINES})
+    machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
+    config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[], **machines)
     if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)

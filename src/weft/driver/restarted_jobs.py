@@ -71,7 +71,7 @@ def find_bucket_run(
     """Return the local folder and the command of a run in a bucket. Raise RunFolderError if another run is there."""
     validation.check_copyable(config)
     command = {key: value for key, value in command.items() if key not in (*MACHINES, "run-dir", "faults")}
-    if config.task.pickled:  # by this very process
+    if config.task.pickled:  # this process created the pickle, so loading it is safe
         attributes = json.dumps(vars(pickle.loads(config.task.pickled)), skipkeys=True, default=_plain_value)
         command["task attributes"] = hashlib.sha256(attributes.encode()).hexdigest()[:8]
     if "kernel_launcher" in sys.argv[0]:  # the arguments of Jupyter and Colab name a new file in each session

@@ -57,10 +57,11 @@ def export(
     version in its metadata.
 
     Args:
-        run_dir: The run folder.
+        run_dir: The run's folder or URL.
         to: "safetensors", "torch" for a ``state_dict`` saved with ``torch.save``, or "huggingface" for a folder that
             ``from_pretrained`` loads.
-        output: The output file or folder. Defaults to model.safetensors, model.pt or huggingface in the run folder.
+        output: The output file or folder. Defaults to model.safetensors, model.pt or huggingface in the run folder,
+            or in the current folder if ``run_dir`` is a URL.
         step: Export the checkpoint of this step.
         best: Export the checkpoint kept by ``keep_best``.
         force: Overwrite ``output`` if it exists. In a folder, only the model's files are replaced.

@@ -20,7 +20,7 @@ from weft.resilience.checkpoint_folder import (
     Part,
     Saved,
     begin,
-    complete_manifest,
+    checked_manifest,
     damaged,
     publish,
 )
@@ -48,7 +48,7 @@ def publish_copy(
 
 def copy_checkpoint(path: Location, root: Path, keep: int, spare: Collection[int]) -> Saved:
     """Copy a checkpoint to ``root``, and publish the copy only after reading it back and verifying its checksums."""
-    manifest = complete_manifest(path)
+    manifest = checked_manifest(path)
 
     def copy(staging: Staging, part: Part) -> Part:
         if staging.has(part):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -12,11 +11,19 @@ from typing import Any, Protocol
 import msgspec
 
 from weft.errors import DamagedCheckpoint
-from weft.resilience.checkpoint_folder import Manifest, Part, damaged, path_of, read_encoded_manifest, wrong_files
+from weft.resilience.checkpoint_folder import (
+    Manifest,
+    Part,
+    checked_manifest,
+    damaged,
+    path_of,
+    wrong_files,
+)
 from weft.resilience.disk import writing
 from weft.storage.bounded_json import decode_json
 from weft.storage.bucket import PART_BYTES, BucketPath, Location
 from weft.storage.stores import Buffer, FileStore, RemoteStore, Store
+from weft.utils.background import in_parallel
 
 PIECE_BYTES = 4 << 20  # each checksum of format 2 covers this much of one tensor
 THREADS = 8  # for files that are verified or copied at the same time
@@ -137,18 +144,13 @@ def problems_of(path: Location, manifest: Manifest) -> list[str]:
     problems = wrong_files(path, manifest)
     if problems:
         return problems
-    readers = (PartReader(folder_store(path), part, path) for part in manifest.parts)
-    with ThreadPoolExecutor(THREADS) as pool:
-        return [problem for found in pool.map(PartReader.problems, readers) for problem in found]
+    by_file = in_parallel(lambda part: PartReader(folder_store(path), part, path).problems(), manifest.parts, THREADS)
+    return [problem for found in by_file for problem in found]
 
 
 def verified_manifest(path: Location) -> Manifest:
     """Return a checkpoint's manifest after verifying all its files. Raise CheckpointError if it is damaged."""
-    manifest = read_encoded_manifest(path)
-    problems = problems_of(path, manifest)
-    if problems:
-        raise damaged(path, *problems)
-    return manifest
+    return checked_manifest(path, problems_of)
 
 
 def write_checksummed(part: Part, pieces: Pieces, put: Callable[[Iterable[Buffer]], None]) -> Part:

@@ -12,7 +12,7 @@ import secrets
 import shutil
 import time
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -214,7 +214,7 @@ def _prune_frozen(root: Path) -> None:
 def _remove(path: Location) -> None:
     """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
 
-    ``begin`` removes any leftovers.
+    ``begin`` removes any leftovers. In a bucket, this deletes only the manifest, and ``publish_upload`` the files.
     """
     if isinstance(path, BucketPath):
         return (path / MANIFEST).unlink()
@@ -282,10 +282,10 @@ def wrong_files(path: Location, manifest: Manifest) -> list[str]:
     return problems
 
 
-def complete_manifest(path: Location) -> Manifest:
-    """Return a checkpoint's manifest after checking the names and sizes of its files, but not their content."""
+def checked_manifest(path: Location, check: Callable[[Location, Manifest], list[str]] = wrong_files) -> Manifest:
+    """Return a checkpoint's manifest. Raise DamagedCheckpoint if ``check`` finds problems with its files."""
     manifest = read_encoded_manifest(path)
-    problems = wrong_files(path, manifest)
+    problems = check(path, manifest)
     if problems:
         raise damaged(path, *problems)
     return manifest

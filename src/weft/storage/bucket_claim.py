@@ -1,4 +1,4 @@
-"""The claim that makes one launcher the only writer of a run in a bucket.
+"""A lease, called a claim, that makes one launcher the only writer of a run in a bucket.
 
 Claims are the objects .claims/1, .claims/2 and so on, and the highest one counts. A launcher creates the next one with
 a conditional write, and then keeps rewriting it. Others watch whether it changes, so the clocks need not agree.
@@ -42,7 +42,7 @@ def newest_claim(url: BucketPath) -> tuple[int, Holder]:
     number = max((int(name) for name in (url / CLAIMS).entries() if name.isdecimal()), default=0)
     try:
         return number, decode_json((url / CLAIMS / str(number)).read_bytes(), Holder)
-    except (FileNotFoundError, msgspec.MsgspecError):  # unless there is none, it may be in the middle of a write
+    except (FileNotFoundError, msgspec.MsgspecError):  # a claim that is being rewritten may be unreadable
         return number, Holder(renewed_at=time.time(), lease_s=MAX_LEASE_S if number else 0)
 
 
@@ -50,7 +50,7 @@ class Claim:
     """One launcher's claim on ``url``. The constructor waits until the previous claim has expired.
 
     Attributes:
-        is_own_folder: Whether the previous holder used the same local folder, which therefore lacks nothing.
+        is_own_folder: Whether the previous holder used the same local folder, which is therefore up to date.
         synced: The modification time of each local file or checkpoint when it last equaled the bucket's, by name.
         renewing: Fails with RunFolderError when the claim is lost.
     """
@@ -83,7 +83,7 @@ class Claim:
         try:
             self._write("create")
         except BucketError:
-            if newest_claim(self.url)[0] < self.number:  # otherwise, a rival or a repeated request has created it
+            if newest_claim(self.url)[0] < self.number:  # otherwise, another launcher or a retry has created it
                 raise
         self.check()
         (self.url / CLAIMS / str(self.number - 1)).unlink()

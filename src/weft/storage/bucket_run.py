@@ -93,7 +93,8 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
 
     folder.claims = [stack.enter_context(claim) for claim in claims]
     if stored and not has_run:
-        folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))  # which marks the download as complete
+        # config.json comes last, because it marks the download as complete.
+        folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))
         claims[urls.index(stored[0])].synced = _modification_times(folder, *STORED_ENTRIES)
     if folder.result():  # a finished run uploads no checkpoints, so an emptied bucket would get only the result
         folder.claims = [claim for claim in claims if claim.url in stored]

@@ -105,7 +105,7 @@ class RunFolder:
         return folder
 
     def download(self, url: BucketPath, names: Iterable[str] | None = None, subfolder: str = "") -> None:
-        """Download those of the entries ``names`` that exist under ``url``, or all of them."""
+        """Download the entries ``names`` from ``url`` recursively, skipping missing ones. None selects all entries."""
         sizes = url.entries()
         for name in filter(sizes.__contains__, names or sizes):
             path = self.path / subfolder / name
@@ -184,7 +184,7 @@ class RunFolder:
             return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
-                f"{str(self.location / CONFIG)!r} is damaged or from another version of Weft: {error}"
+                f"{str(self.location / CONFIG)!r} is damaged or was written by another Weft version: {error}"
             ) from error
 
     def origin(self) -> Origin:
@@ -195,7 +195,7 @@ class RunFolder:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:
             raise RunFolderError(
-                f"{str(self.location / ORIGIN)!r} cannot be read: {error}. Remove it to continue without it."
+                f"{str(self.location / ORIGIN)!r} cannot be read: {error}. Remove it, then resume the run."
             ) from error
 
     def result(self) -> dict[str, Any] | None:

@@ -1,4 +1,4 @@
-"""Work that may hang, and must then not keep the process from exiting."""
+"""Helpers that run functions in daemon threads, so that a hung call cannot keep the process from exiting."""
 
 from __future__ import annotations
 

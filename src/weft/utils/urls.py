@@ -1,4 +1,4 @@
-"""The distinction between URLs and local paths."""
+"""URL detection for path arguments."""
 
 from __future__ import annotations
 

@@ -111,7 +111,7 @@ class BucketCopy:
                 manifest = read_encoded_manifest(paths[-1])
                 upload = self._upload_from_disk(paths[-1], stack)
 
-                # Each host uploads its own files from memory. After a failure, this host's disk stands in.
+                # Each host uploads its own files from memory. After a failure, the launcher uploads from disk.
                 if self.snapshots is not None and not self._error:
                     snapshot = stack.enter_context(self.snapshots.reading())
                     if snapshot is not None and snapshot.manifest.step >= manifest.step:
@@ -130,7 +130,7 @@ class BucketCopy:
     def _upload_from_disk(self, path: Path, stack: contextlib.ExitStack) -> Callable[[], None]:
         """Return a function that uploads a checkpoint. Its files are opened now, because the run may prune it."""
         manifest = read_encoded_manifest(path)
-        allow_open_files(1 << 16)  # each worker has several
+        allow_open_files(1 << 16)  # a checkpoint has several files per worker
         files = {part.file: stack.enter_context(path_of(path, part.file).open("rb")) for part in manifest.parts}
         source = FileStore(lambda name: descriptor_path(files[name].fileno()))
         return partial(publish_upload, manifest, lambda part, to: upload_part(part, source, to), self.claim, self.keep)

@@ -26,7 +26,7 @@ from weft.resilience.checkpoint_folder import (
     Saved,
     begin,
     check_name,
-    complete_manifest,
+    checked_manifest,
     list_checkpoints,
     publish,
     read_encoded_manifest,
@@ -147,7 +147,7 @@ def load(path: Location, only: Collection[str] | None = None, lazy: Collection[s
         DamagedCheckpoint: If verification fails. The message names the file and the tensor.
         CheckpointError: If ``path`` is not a checkpoint, or has another format version.
     """
-    return load_from(folder_store(path), complete_manifest(path), path, only, lazy)
+    return load_from(folder_store(path), checked_manifest(path), path, only, lazy)
 
 
 def verify(path: Location) -> list[str]:
