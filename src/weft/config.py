@@ -80,6 +80,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     port: int = 0
     collective: str = "auto"  # the all-reduce algorithm of message transports
     threads: int = 1
+    loaders: int | None = None  # processes per worker; None adapts to the measured loading time
     deadline_s: float = 60.0
     save_every: int | None = None  # None: automatic (see job/saving.py); 0: only at the end
     eval_every: int = 0  # 0: only at the end
@@ -109,6 +110,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     grain_bytes: int = 0
     # Whether sharded parameters are gathered in bfloat16 under autocast. A run that started without it keeps float32.
     gathers_bf16: bool = False
+    # Whether the random numbers of loading are keyed by example. A run that started without it uses the worker's.
+    keys_examples: bool = False
 
     @property
     def copy_folder(self) -> str:
@@ -148,6 +151,7 @@ SETTING_NAMES = tuple(
         "skipped_steps",
         "grain_bytes",
         "gathers_bf16",
+        "keys_examples",
     )
 )
 
@@ -162,6 +166,7 @@ COMPARISON_SETTINGS = (
     "device",
     "partition",
     "threads",
+    "loaders",
     "deadline_s",
 )
 #: The settings of `weft chaos`. The others change the failure policy, depend on timing, or cannot serve two runs.

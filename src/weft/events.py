@@ -149,6 +149,13 @@ class TotalsPayload(TypedDict):
     losses: list[Any]  # the latest (step, loss) pairs
 
 
+class LoadersPayload(TypedDict):
+    """With ``--loaders auto``, a worker has increased its number of loaders."""
+
+    dataset: str  # "training" or "validation"
+    count: int
+
+
 class BalancePayload(TypedDict):
     """The local batch sizes change from the next step on."""
 

@@ -25,7 +25,8 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.facts import Casting
 from weft.patterns.training.batches import BatchLoader
-from weft.patterns.training.data_feed import StreamFeed
+from weft.patterns.training.loading.stream_feed import StreamFeed
+from weft.patterns.training.loading.streams import StreamReader
 from weft.patterns.training.rng_state import host_rng_state, seed_everything, set_host_rng_state
 from weft.testing import kill, raise_error
 
@@ -185,11 +186,14 @@ def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
         weft.run(WithData(shards_of(data)), **IN_THREADS, observer=ModifiesFile(), run_dir=tmp_path / "run")
 
 
+def stream_feed(stream: Any, batch: int, rank: int, world: int) -> StreamFeed:
+    batches = BatchLoader(None, WithData(None), CPU, Casting())
+    return StreamFeed(StreamReader(stream, 0, batch), batch, rank, world, batches)
+
+
 def test_differently_seeded_ranks_see_the_same_shuffled_stream() -> None:
     """The stream shuffles with torch's global generator. Each rank's own random state must stay unchanged."""
-    feeds = [
-        StreamFeed(Shuffled(30), 8, rank, 3, 0, BatchLoader(None, WithData(None), CPU, Casting())) for rank in range(3)
-    ]
+    feeds = [stream_feed(Shuffled(30), 8, rank, 3) for rank in range(3)]
     states = [seeded(100 + rank) for rank in range(3)]
     drawn: list[int] = []
     for _ in range(8):
@@ -214,10 +218,7 @@ def test_stream_feed_covers_each_epoch_once_across_any_stops_and_resizes(
     seen: dict[int, list[int]] = {}
     saved: tuple[Any, Any] | None = None
     for world, steps in [*legs, (2, n)]:
-        feeds = [
-            StreamFeed(stream(n), batch, r, world, 0, BatchLoader(None, WithData(None), CPU, Casting()))
-            for r in range(world)
-        ]
+        feeds = [stream_feed(stream(n), batch, rank, world) for rank in range(world)]
         if saved is not None:
             for feed in feeds:
                 feed.load_state_dict(json.loads(json.dumps(saved[0])))
@@ -358,16 +359,24 @@ def test_stream_that_grows_in_the_second_epoch_fails(tmp_path: Path) -> None:
     )
 
 
-def test_validation_set_cannot_be_a_stream(tmp_path: Path) -> None:
-    assert_rejected(
-        TaskError,
-        "validation",
-        "Counting",
-        "map-style",
-        "Shards",
-        task=WithData(Counting(50), Counting(9)),
-        tmp_path=tmp_path,
-    )
+def test_validation_stream_is_evaluated_in_full(tmp_path: Path) -> None:
+    losses = [
+        weft.run(WithData(Counting(50), test), cluster="inprocess", workers=2, steps=2, run_dir=tmp_path / name).loss
+        for name, test in [("stream", Counting(71)), ("tensors", TensorDataset(torch.arange(71)))]
+    ]
+    assert losses[0] == losses[1]
+
+
+def test_endless_validation_stream_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weft.patterns.training.data_feed.MAX_VALIDATION_EXAMPLES", 100)
+    task = WithData(Counting(50), Counting(1000))
+    assert_rejected(DataError, "validation stream Counting exceeds 100", "take(", task=task, tmp_path=tmp_path)
+
+
+def test_data_loaders_are_rejected_with_the_change_to_make(tmp_path: Path) -> None:
+    loader = torch.utils.data.DataLoader(TensorDataset(torch.arange(20)), batch_size=4)
+    words = ["is a DataLoader", "+ return train_set, validation_set", "--loaders replaces num_workers"]
+    assert_rejected(TaskError, *words, task=WithData(loader, loader), tmp_path=tmp_path)
 
 
 def test_invalid_shards_are_rejected(tmp_path: Path) -> None:

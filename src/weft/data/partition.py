@@ -23,6 +23,7 @@ from weft.settings.options import construct
 
 Indices = npt.NDArray[np.int64]
 
+DIVIDED = "shards"  # the partition that divides a stream
 MAX_ALPHA = 1e9  # effectively uniform; sampling overflows near the largest float
 
 
@@ -103,6 +104,19 @@ class Shuffle(Partitioner):
         raise ConfigError(
             "Partition 'shuffle' reassigns the examples every epoch, so it has no fixed shards. Use 'random' if each "
             "worker or client must keep its own examples."
+        )
+
+
+@dataclass(frozen=True)
+class ByShard(Partitioner):
+    """Each worker reads only its own shards of a stream."""
+
+    name = DIVIDED
+
+    def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
+        raise ConfigError(
+            f"Partition {DIVIDED!r} divides a stream, but the training set is indexed. Remove --partition, or use "
+            "'random' if each worker or client must keep its own examples."
         )
 
 
@@ -282,7 +296,7 @@ class Pathological(Partitioner):
 
 ALL: dict[str, type[Partitioner]] = {
     kind.name: kind
-    for kind in (Shuffle, Random, Stratified, Contiguous, ByKey, Dirichlet, Pathological, Quantity, PowerLaw)
+    for kind in (Shuffle, Random, Stratified, Contiguous, ByKey, Dirichlet, Pathological, Quantity, PowerLaw, ByShard)
 }
 
 

@@ -55,6 +55,7 @@ def run(
     port: int = 0,
     collective: str = "auto",
     threads: int = 1,
+    loaders: int | Literal["auto"] | None = None,
     deadline_s: float = 60.0,
     save_every: int | Literal["auto"] | None = None,
     eval_every: int = 0,
@@ -107,6 +108,7 @@ def run(
         port: With ``link="tcp"``, worker r listens on ``port + r``. 0 picks free ports.
         collective: The all-reduce algorithm over TCP: "direct", "tree", "ring", "halving" or "auto".
         threads: Compute threads per worker.
+        loaders: Processes per worker that load batches ahead. None or "auto" chooses by the measured loading time.
         deadline_s: The time without progress after which the run restarts.
         save_every: Steps between checkpoints. None or "auto" adapts to the cost of saving, and 0 saves only at the end.
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
@@ -188,6 +190,7 @@ def resume(
     port: int | None = None,
     collective: str | None = None,
     threads: int | None = None,
+    loaders: int | Literal["auto"] | None = None,
     deadline_s: float | None = None,
     save_every: int | Literal["auto"] | None = None,
     eval_every: int | None = None,

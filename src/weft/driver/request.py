@@ -53,7 +53,7 @@ def make_config(
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
-    settings |= saving_settings(settings)
+    settings |= stored_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster, settings.get("hosts"))
     settings |= layout(place, workers, settings)
@@ -65,6 +65,7 @@ def make_config(
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
         gathers_bf16=True,
+        keys_examples=True,
         **settings,
     )
 
@@ -95,16 +96,17 @@ def with_server_hosts(config: Config) -> Config:
     return msgspec.structs.replace(config, pattern_options=options)
 
 
-def saving_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of ``save_every`` and ``checkpoint_copy`` that are in ``settings``, as ``Config`` stores them."""
+def stored_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert any of ``save_every``, ``loaders`` and ``checkpoint_copy`` in ``settings`` to what ``Config`` stores."""
     result: dict[str, Any] = {}
-    every = settings.get("save_every")
-    if every == AUTO:
-        result["save_every"] = None
-    elif isinstance(every, str):
-        if not every.removeprefix("-").isdecimal():
-            raise ConfigError(f"--save-every {every!r} is invalid. Use a number of steps, or auto.")
-        result["save_every"] = int(every)
+    for name, unit in (("save_every", "steps"), ("loaders", "processes")):
+        value = settings.get(name)
+        if value == AUTO:
+            result[name] = None
+        elif isinstance(value, str):
+            if not value.removeprefix("-").isdecimal():
+                raise ConfigError(f"--{name.replace('_', '-')} {value!r} is invalid. Use a number of {unit}, or auto.")
+            result[name] = int(value)
     copy = settings.get("checkpoint_copy")
     if copy:
         result["checkpoint_copy"] = absolute(os.path.expanduser(copy))

@@ -11,7 +11,7 @@ from weft import cost
 from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
-from weft.driver.request import layout, saving_settings, with_elastic_defaults
+from weft.driver.request import layout, stored_settings, with_elastic_defaults
 from weft.errors import Incompatible
 from weft.job import validation
 from weft.job.references import make_task_ref, name_pattern
@@ -58,7 +58,7 @@ def resumed_config(
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options)
-    changed = {**settings, **tracking(config, settings), **saving_settings(settings)}
+    changed = {**settings, **tracking(config, settings), **stored_settings(settings)}
     if (
         config.balance == "auto"
         and not registry.PATTERNS[config.pattern].capabilities.supports_balancing

@@ -11,10 +11,11 @@ from weft.clusters import WITH_AGENTS
 from weft.comm.tls import context_of
 from weft.config import Config
 from weft.cost import AUTO, COLLECTIVES, HIERARCHICAL, MESSAGE_TRANSPORTS
+from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns import registry
-from weft.patterns.base import Pattern
+from weft.patterns.base import Pattern, why_no_loaders
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 
 DTYPES = ("auto", "float32", "float64")
@@ -23,6 +24,7 @@ LINKS = ("auto", "shm", "tcp", "gloo", "nccl", "inproc", "hierarchical")
 BALANCES = ("none", "auto")
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 MAX_PROCESSES = 4096
+MAX_LOADERS = 128  # per worker, or the CPU count if that is higher
 MANY_THREADS = 16  # threads per worker allowed on any machine, so that a run can resume on a smaller one
 MIN_DEADLINE_S = 0.01  # with a shorter timeout, any computation would make a worker late
 
@@ -51,6 +53,11 @@ def check(config: Config) -> None:
         raise ConfigError(
             f"threads={config.threads} is too many for this machine's CPU count of {os.cpu_count()}. Use at most "
             f"{max_threads}, or omit the option."
+        )
+    _at_least("loaders", config.loaders or 0, 0)
+    if (config.loaders or 0) > max(MAX_LOADERS, os.cpu_count() or 1):
+        raise ConfigError(
+            f"loaders={config.loaders} would start too many processes per worker. Use at most {MAX_LOADERS}."
         )
     _at_least("keep", config.keep, 1)
     _at_least("min-workers", config.min_workers, 1)
@@ -82,6 +89,7 @@ def check(config: Config) -> None:
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
+    _check_loading(config, pattern)
     if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.skips_bad_steps):
         raise Incompatible(
             "--skip-bad-steps restarts all workers to replay a step, so it needs restarts and one of the patterns "
@@ -233,6 +241,19 @@ def check_collective(collective: str, transport: str) -> None:
         f"--collective {collective} is not supported with the {transport!r} backend, which has its own all-reduce "
         "algorithm. Use --link tcp, or remove --collective."
     )
+
+
+def _check_loading(config: Config, pattern: Pattern) -> None:
+    why = why_no_loaders(config, pattern)
+    if config.loaders and why:
+        raise Incompatible(f"--loaders {config.loaders} is not supported, because {why}. Remove --loaders.")
+    has_clients = pattern.workload.num_clients is not None
+    if config.partition == DIVIDED and (has_clients or pattern.capabilities.is_elastic or config.check_equivalence):
+        what = "--check-equivalence" if config.check_equivalence else f"pattern {config.pattern!r}"
+        raise Incompatible(
+            f"--partition {DIVIDED} does not support {what}, because all workers must agree at each step on whether "
+            "the epoch has ended. Remove one of them."
+        )
 
 
 def _check_balance(config: Config) -> None:

@@ -14,10 +14,12 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import fcntl
 import glob
 import os
 import re
 import signal
+import stat
 import tempfile
 import threading
 import time
@@ -109,6 +111,36 @@ def unnamed_file(folder: str | Path | None = None) -> int:
 def descriptor_path(fd: int) -> str:
     """Return a path through which this user's processes can open ``fd``, for as long as this process keeps it open."""
     return f"/proc/{os.getpid()}/fd/{fd}"
+
+
+def open_descriptors() -> dict[int, os.stat_result]:
+    """Return the status of each open file of this process, apart from the standard streams."""
+    found = {}
+    for fd in map(int, os.listdir(PROC / "self/fd")):
+        with contextlib.suppress(OSError):
+            found[fd] = os.fstat(fd)
+    return {fd: status for fd, status in found.items() if fd > 2}
+
+
+def unshare_descriptors(inherited: dict[int, os.stat_result]) -> None:
+    """Keep a forked process from disturbing its parent through the descriptors that ``open_descriptors`` listed.
+
+    A readable file gets its own offset. A socket or a pipe is replaced with a folder, so that any use of it fails.
+    """
+    for fd, status in inherited.items():
+        with contextlib.suppress(OSError):
+            if not os.path.samestat(status, os.fstat(fd)):  # another thread has reused the number
+                continue
+            access = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            if stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode):
+                own = os.open("/", os.O_RDONLY)
+            elif stat.S_ISREG(status.st_mode) and access in (os.O_RDONLY, os.O_RDWR):
+                own = os.open(descriptor_path(fd), access)
+                os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+            else:
+                continue
+            os.dup2(own, fd, inheritable=False)
+            os.close(own)
 
 
 def read_into(fd: int, buffer: memoryview, offset: int) -> int:
@@ -269,6 +301,12 @@ def run_queue_time_s() -> float:
         return 1e-9 * int(fields[1])
     except (OSError, IndexError, ValueError):
         return 0.0
+
+
+def uncontended_time() -> float:
+    """Return a time in seconds that excludes the time that this thread has waited for a CPU, if Linux reports it."""
+    queued_s = run_queue_time_s()
+    return time.perf_counter() - queued_s
 
 
 def processor_name() -> str:

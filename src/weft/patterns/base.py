@@ -206,3 +206,12 @@ def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int
     usable = {(state.kind, state.layout) for state in now.recovery.extra_state(workers)}
     states = saved.recovery.extra_state(saved_workers)
     return [state for state in states if (state.kind, state.layout) not in usable]
+
+
+def why_no_loaders(config: Config, pattern: Pattern) -> str:
+    """Return why the run cannot use loader processes for any task, or "" if it can."""
+    if pattern.workload.num_clients is not None:
+        return "federated clients load their own batches"
+    if config.cluster == "inprocess":
+        return "the workers of this cluster are threads"
+    return "" if config.keys_examples else "this run keeps the random numbers of the Weft version that started it"

@@ -218,6 +218,19 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
     was_tried_on_cpu: bool = False  # the preflight did not fit on one GPU
 
 
+#: How ``__getitem__`` is seeded: once per "batch", per "example", or per example from its first random number on.
+Seeding = Literal["batch", "example", "when needed"]
+
+
+class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
+    seeding: Seeding = "when needed"
+    is_batch_random: bool = False  # building a batch from its examples samples random numbers
+    why_in_worker: str = ""  # why loader processes cannot be used, if they cannot
+    saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
+    unsaved: str = ""  # a note on state of the data that checkpoints omit
+    replays_stream: bool = False  # the stream's state_dict does not restore its position exactly
+
+
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the preflight, which inspects a task and its environment before any worker starts."""
 
@@ -260,6 +273,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
     speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
 
+    loading: LoadingFacts = LoadingFacts()
     optimizer: OptimizerFacts = OptimizerFacts()
     side_effects: SideEffects = SideEffects()
     allreduce: AllReduceFacts = AllReduceFacts()

@@ -34,6 +34,7 @@ class RunSetup:
     patterns: Collection[str] = ()  # available alternatives
     balance: str = "none"
     can_balance: bool = False  # both the pattern and the partition support balancing
+    can_use_loaders: bool = False
     saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
     is_script: bool = False  # a script controls its own batch size and data loading
 
@@ -157,6 +158,8 @@ def _loading(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
         return _slow_loader(profiles, slowest, setup)
     each = statistics.mean(w.loading for w in profiles)
     remedy = "Decode them once in data() and keep tensors (a TensorDataset is fastest)"
+    if setup.can_use_loaders:
+        remedy = "Load them ahead with more --loaders if cores are free or reads wait, or decode them once in data()"
     if setup.is_script:
         remedy = "Give the DataLoader more num_workers, or decode the examples only once"
     return Diagnosis(

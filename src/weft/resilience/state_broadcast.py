@@ -1,12 +1,14 @@
-"""Broadcast of a state_dict between ranks, using the checkpoint encoding."""
+"""Exchange of a state_dict between ranks, using the checkpoint encoding."""
 
 from __future__ import annotations
 
+import base64
 import zlib
 from collections.abc import Mapping
 from typing import Any, cast
 
 import msgspec
+import safetensors.torch
 import torch
 from torch import Tensor
 
@@ -14,6 +16,14 @@ from weft.comm.collectives import as_bytes, byte_view
 from weft.comm.link import Link, all_gather_object
 from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint.state import decode, encode
+
+
+def all_gather_state(link: Link, state: Any) -> list[Any]:
+    """Return every rank's small ``state``, in rank order. Unlike with ``all_gather_object``, it may contain tensors."""
+    tree, tensors = encode("the state of the dataset", state)
+    data = safetensors.torch.save({name: t.detach().cpu().contiguous().clone() for name, t in tensors.items()})
+    gathered = all_gather_object(link, [tree, base64.b64encode(data).decode()])
+    return [decode(tree, safetensors.torch.load(base64.b64decode(text))) for tree, text in gathered]
 
 
 def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from weft.comm.fault_injection import Fault
-from weft.machine.linux import run_queue_time_s
+from weft.machine.linux import uncontended_time
 from weft.task import Task
 
 
@@ -56,15 +56,6 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
         return made
 
     task.loss, task.optimizer = loss, optimizer  # type: ignore[method-assign]
-
-
-def uncontended_time() -> float:
-    """Return a time in seconds that excludes the time this thread spent waiting for a CPU, if Linux reports it.
-
-    An injected slowdown should scale a worker's own work, and not its contention with other processes.
-    """
-    queued_s = run_queue_time_s()
-    return time.perf_counter() - queued_s
 
 
 def _sleep(seconds: float) -> None:

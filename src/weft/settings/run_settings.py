@@ -43,7 +43,7 @@ SETTINGS: dict[str, RunSetting] = {
     "device": RunSetting("Device type: auto, cpu or cuda."),
     "partition": RunSetting(
         "How examples are assigned to workers: shuffle (reshuffled every epoch), random, stratified, contiguous, "
-        "dirichlet:0.3, ...",
+        "dirichlet:0.3, ..., or shards to divide a stream.",
         resumes=False,
     ),
     "balance": RunSetting(
@@ -59,6 +59,11 @@ SETTINGS: dict[str, RunSetting] = {
         "count and link speed."
     ),
     "threads": RunSetting("Compute threads per worker."),
+    "loaders": RunSetting(
+        "Processes per worker that load batches ahead, or auto to choose by the loading time. The result is the same.",
+        unset="auto",
+        metavar="N",
+    ),
     "deadline_s": RunSetting(
         "Seconds without progress after which the run restarts. At least 0.01.",
         flags=("--deadline",),
@@ -180,7 +185,7 @@ def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Para
     default = DEFAULTS[name]
 
     # Adapt the type and default of the Config field to the command line.
-    if name == "save_every":  # it also takes "auto"
+    if name in ("save_every", "loaders"):  # they also take "auto"
         kind = str | None
     if is_open:
         unset = unset or str(default)

@@ -28,9 +28,10 @@ from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.batches import BatchLoader, check_map_style
-from weft.patterns.training.data_feed import as_indexable
+from weft.patterns.training.data_feed import as_indexable, read_validation_stream
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.exchange import trainable
+from weft.patterns.training.loading.keyed_batches import PrivateBatchLoader
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.parameters import ParameterWatcher
@@ -68,7 +69,7 @@ def load_private_task(ref: TaskRef, seed: int, file: SiteFile) -> tuple[Task, tu
         raise DataError(
             f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
         )
-    return task, (train, test)
+    return task, (train, read_validation_stream(test, seed))
 
 
 class SiteTrainer:
@@ -84,7 +85,7 @@ class SiteTrainer:
         self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
         self._check_model(running)
         self.withheld = self._withheld_tensors(running)
-        self.batches = BatchLoader(train, task, device, facts.casting)
+        self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
         self.test_batches = BatchLoader(as_indexable(test, facts.indexes.get("held-out")), task, device, facts.casting)
         self.examples, self.first = len(train), 0
         self.steps = pattern.steps_of(self.examples, offer.batch)

@@ -50,6 +50,8 @@ def make_plan(
     choices |= describe_collectives(specs)
     if config.balance == "auto":
         choices["balance"] = BALANCE_AUTO
+    if config.loaders or facts.loading.why_in_worker:
+        choices["loaders"] = describe_loaders(config, facts)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
     return Plan(
@@ -87,6 +89,13 @@ def make_plan(
         ],
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )
+
+
+def describe_loaders(config: Config, facts: Facts) -> str:
+    loading = facts.loading
+    if loading.why_in_worker:
+        return f"0 ({loading.why_in_worker}{', which is saved' if loading.saves_state else ''})"
+    return f"up to {config.loaders} per worker (as requested)"
 
 
 def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str) -> list[MemberPlan]:

@@ -9,6 +9,7 @@ from weft.driver.planning.prepare import Prepared
 from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
+from weft.patterns.base import why_no_loaders
 from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan
@@ -55,6 +56,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         patterns=registry.PATTERNS,
         balance=config.balance,
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
+        can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),
         saving_s=totals.saving_s,
     )
     return diagnose(totals.workers, setting).text

@@ -16,17 +16,21 @@ from weft.errors import Incompatible, TaskError
 from weft.patterns.context import Context
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state
-from weft.patterns.training.data_feed import Feed, make_feed
+from weft.patterns.training.data_feed import Feed, Split, make_feed
 from weft.patterns.training.replica import Replica
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.update import Update
 
 
 class LocalBatchFeeds:
-    """A loader that can return any local batch of any step. It keeps one data feed per local batch index."""
+    """A loader that can return any local batch of any step. It keeps one data feed per local batch index.
 
-    def __init__(self, ctx: Context, train: Any) -> None:
+    Only the feed of the worker's own index has loaders, because the coordinator prefers to assign that one.
+    """
+
+    def __init__(self, ctx: Context, train: Any, split: Split) -> None:
         self.ctx, self.train = ctx, train
+        self.split = split
         self.begin = ctx.resume.step if ctx.resume else 0
         self._feeds: dict[int, Feed] = {}
         self._next: dict[int, int] = {}  # the next global batch of each feed
@@ -57,7 +61,8 @@ class LocalBatchFeeds:
         if self._feeds and isinstance(train, IterableDataset):  # another feed is already consuming this stream
             seed_everything(key_int(self.ctx.config.seed, "data"))
             train, _ = self.ctx.task.data()
-        feed = make_feed(train, dataclasses.replace(self.ctx, rank=share))
+        split = self.split if share == self.ctx.rank else None
+        feed = make_feed(train, dataclasses.replace(self.ctx, rank=share), split=split)
         if self.ctx.resume is not None:
             feed.load_state_dict(self.ctx.resume.meta["sampler"])
             self._load_stream(feed)
@@ -82,7 +87,7 @@ class WorkerReplica(Replica):
         if ctx.resume is not None:  # servers only send tensors
             saved = ctx.resume.parts[COMMON_PART].get("model", {})
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
-        self.feeds = LocalBatchFeeds(ctx, self.train)
+        self.feeds = LocalBatchFeeds(ctx, self.train, self._pieces)
         self.global_batch_size = 0
 
     def _make_optimizer(self) -> torch.optim.Optimizer:

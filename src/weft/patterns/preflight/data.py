@@ -9,16 +9,20 @@ from typing import Any, NamedTuple
 from torch.utils.data import IterableDataset
 
 from weft.config import Config
-from weft.data.partition import Indices
+from weft.data.partition import DIVIDED, Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards
 from weft.data.train_test_overlap import count_leaked
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.patterns.base import Pattern
+from weft.patterns.facts import LoadingFacts
+from weft.patterns.training.attributes.attribute_state import has_state_dict
 from weft.patterns.training.batches import BatchLoader, check_map_style, groups_of
 from weft.patterns.training.client_data import clients_of, small_clients_warning, validation_indices
-from weft.patterns.training.data_feed import as_indexable, is_stateful, length_of, name_of
+from weft.patterns.training.data_feed import as_indexable, read_validation_stream
+from weft.patterns.training.loading.dataset_state import DatasetState
+from weft.patterns.training.loading.streams import count_shards, length_of, name_of, stream_of
 from weft.task import Task
 
 
@@ -55,6 +59,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         num_train, first = check_stream(train, task, config)
     else:
         num_train = check_map_style(train, "training", task)
+    test = read_validation_stream(test, config.seed)
     num_test = check_map_style(test, "validation", task)
     at_least = num_train if num_train is not None else len(first or ())
     if at_least < config.workers:
@@ -69,7 +74,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         )
     partitioner = parse_partitioner(config.partition)
     streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
-    if streams and str(partitioner) != "shuffle":
+    is_divided = first is not None and config.partition == DIVIDED
+    if is_divided:
+        check_divisible(train, config, pattern)
+    elif streams and str(partitioner) != "shuffle":
         raise Incompatible(
             f"Partition {config.partition!r} assigns individual examples to workers, but the training set of {name} "
             f"is {streams}, which is read sequentially. Remove --partition. To keep related examples together, write "
@@ -92,11 +100,9 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
     elif "training" in indexes:
         owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
-    elif partitioner.fixed:
+    elif partitioner.fixed and not is_divided:
         partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
     notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
-    if first is not None:
-        notes.append(describe_stream(train))
     if again := count_leaked(train, test):
         notes.append(
             f"{again} of {num_test} validation examples are also in the training set, so the metrics partly measure "
@@ -148,9 +154,7 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
             f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give the "
             "stream a __len__ that returns the number of examples per epoch."
         )
-    if hasattr(dataset, "set_epoch"):
-        dataset.set_epoch(0)
-    first = list(islice(iter(dataset), config.batch))
+    first = list(islice(stream_of(dataset, 0, None, config.seed), config.batch))
     if not first:
         raise DataError(f"{who} yields no examples. Check what its __iter__ reads.")
     if length is not None and len(first) < min(length, config.batch):
@@ -170,6 +174,36 @@ def describe_shards(which: str, shards: Shards, index: Index) -> str:
     )
 
 
-def describe_stream(dataset: Any) -> str:
-    how = "Its state_dict is saved" if is_stateful(dataset) else "A resumed run replays it up to the saved position"
-    return f"Training set: a stream that every worker reads in full, keeping its part of each batch. {how}."
+def check_divisible(stream: Any, config: Config, pattern: Pattern) -> None:
+    name = name_of(stream)
+    shards = count_shards(stream)
+    readers = pattern.workload.num_local_batches(config.workers)
+    if shards < readers:
+        raise DataError(
+            f"--partition {DIVIDED} needs a shard for each of {readers} workers, but {name} has {shards}. Use more "
+            "files or fewer workers. A stream must be a WebDataset with a list of files, or have num_shards and "
+            "shard(num_shards, index)."
+        )
+    if config.steps is None:
+        raise ConfigError(
+            f"With --partition {DIVIDED}, the number of steps in an epoch is not known in advance. Use --steps."
+        )
+    steps = {type(each.value).__name__ for each in DatasetState(train=stream).references().values()}
+    if steps & {"SkipExamplesIterable", "TakeExamplesIterable"}:
+        raise Incompatible(
+            f"--partition {DIVIDED} does not support skip() and take(), which would select other examples when they "
+            "are applied to each shard. Select files, or use filter()."
+        )
+
+
+def describe_stream(stream: Any, config: Config, loading: LoadingFacts) -> str:
+    is_divided = config.partition == DIVIDED
+    read = "that every worker reads in full, keeping its part of each batch"
+    if is_divided:
+        read = f"of {count_shards(stream)} shards, which are divided among the workers"
+    resumed = f"A resumed run replays {'the open shards' if is_divided else 'it'} up to the saved position"
+    if loading.replays_stream:
+        resumed += ", because its state_dict is not exact, as with a shuffle buffer"
+    elif has_state_dict(stream):
+        resumed = "Its state_dict is saved"
+    return f"Training set: a stream {read}. {resumed}."

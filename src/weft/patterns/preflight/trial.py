@@ -28,9 +28,10 @@ from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_state import batch_state_warning
 from weft.patterns.preflight.block_options import prepare_blocks, recomputed_bytes
 from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
-from weft.patterns.preflight.data import Data, drop_small_clients, load_data, probe_source
+from weft.patterns.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
 from weft.patterns.preflight.data_samples import samples_of
 from weft.patterns.preflight.gradient_averaging import gradient_averaging_warning
+from weft.patterns.preflight.loading import probe_loading
 from weft.patterns.preflight.loss import MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
 from weft.patterns.preflight.metrics import check_picture, metrics_warning, trial_evaluation
 from weft.patterns.preflight.mixed_precision import autocasting
@@ -57,7 +58,7 @@ from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.preflight.written_parameters import parameter_write_warning
-from weft.patterns.training.attributes.attribute_state import abbreviate_names, input_state_warning
+from weft.patterns.training.attributes.attribute_state import abbreviate_names, iterator_warning
 from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.gpu_clock import synchronized_time
@@ -195,6 +196,12 @@ def collect_facts(
         check_without_optimizer(task, model, batch, before_optimizer)
     running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
 
+    loading = probe_loading(task, data, pattern, config)
+    if data.first is not None:
+        data.notes.append(describe_stream(data.train, config, loading))
+    if config.loaders and loading.why_in_worker:
+        data.warnings.append(f"--loaders {config.loaders} starts no processes, because {loading.why_in_worker}.")
+
     messages = [
         precision_warning,
         about_norm,
@@ -262,7 +269,8 @@ def collect_facts(
         samples=samples,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
         recomputed_bytes=recomputed * local_batch // microbatch,
-        unsaved=step.unsaved or input_state_warning(task, data.train),
+        unsaved=step.unsaved or loading.unsaved or iterator_warning(task),
+        loading=loading,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
         evaluates_with_state=evaluation.has_state,

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import TensorDataset, default_collate
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from weft.data.partition import Indices, Partitioner
 from weft.data.shards import Reader
-from weft.errors import TaskError
+from weft.errors import TaskError, WeftError
 from weft.patterns.facts import Casting
 from weft.patterns.training.batch_placement import BatchPlacer, item_name, tensors_in
 from weft.task import EXAMPLE_COUNT_ATTR, Task
+
+SPARE_BATCH_SIZE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
 
 
 class BatchCollator:
@@ -36,9 +38,24 @@ class BatchCollator:
         if self.whole:
             transform, records = self.dataset.shards.batch_transform, self.dataset.records(indices)
             return as_tensors(records if transform is None else transform(records))
-        if hasattr(self.dataset, "__getitems__"):
-            return self.collate(self.dataset.__getitems__(indices.tolist()))
-        return self.collate([self.dataset[i] for i in indices.tolist()])
+        return self.collate(self.fetch(indices))
+
+    def fetch(self, indices: Indices) -> list[Any]:
+        examples: list[Any] = []
+        is_batched = hasattr(self.dataset, "__getitems__")
+        try:
+            if is_batched:
+                return cast(list[Any], self.dataset.__getitems__(indices.tolist()))
+            for index in indices.tolist():
+                examples.append(self.dataset[index])  # noqa: PERF401  (the count identifies a failed example)
+        except Exception as error:
+            if is_batched and len(indices) > 1 and not isinstance(error, WeftError):
+                for index in indices:  # raise the error of a single example, if there is one
+                    BatchCollator.fetch(self, index[None])
+            failed = indices.tolist() if is_batched else [index]
+            error.add_note(f"This happened while loading {type(self.dataset).__name__}{failed}.")
+            raise
+        return examples
 
 
 class BatchLoader(BatchCollator):
@@ -53,11 +70,13 @@ class BatchLoader(BatchCollator):
             place = self.place.tensor if device.type == "cpu" else lambda t, name: t
             self.tensors = [place(t, item_name(k)) for k, t in enumerate(dataset.tensors)]
         self.newest: Indices | None = None  # the indices of the latest batch
+        self.epoch = 0  # for subclasses that key the random numbers
 
-    def __call__(self, indices: Indices) -> Any:
+    def __call__(self, indices: Indices, loaded: Any = None) -> Any:
+        """Return the batch on the device. ``loaded`` is the result of ``load(indices)``, if it is known."""
         self.newest = indices
         if self.tensors is None:
-            return self.place(self.load(indices), len(indices))
+            return self.place(self.load(indices) if loaded is None else loaded, len(indices))
         index = torch.from_numpy(indices)
         if self.place.device.type != "cpu":  # the dataset may be on the GPU too
             return self.place([torch.index_select(t, 0, index.to(t.device)) for t in self.tensors], len(indices))
@@ -67,7 +86,8 @@ class BatchLoader(BatchCollator):
             setattr(tensor, EXAMPLE_COUNT_ATTR, tag)
         return batch
 
-    def of(self, examples: list[Any]) -> Any:
+    def of(self, examples: list[Any], indices: Indices | None = None) -> Any:
+        """Return the batch of examples from a stream. ``indices`` are their positions in it."""
         return self.place(self.collate(examples), len(examples))
 
     def missing(self, batch: Any) -> str:
@@ -202,11 +222,18 @@ def table_advice(dataset: Any) -> str:
 def check_map_style(dataset: Any, which: str, task: Task) -> int:
     """Return the length of a map-style dataset. Raise TaskError if ``dataset`` is not one, or is empty."""
     who = f"{type(task).__name__}.data"
+    if isinstance(dataset, DataLoader):
+        raise TaskError(
+            f"{who}: the {which} set is a DataLoader, but Weft builds the batches itself, so that it can divide and "
+            "resume them. Return the datasets:\n"
+            "  - return DataLoader(train_set, ...), DataLoader(validation_set, ...)\n"
+            "  + return train_set, validation_set\n"
+            "--batch replaces batch_size, --loaders replaces num_workers, and the task's collate replaces collate_fn."
+        )
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
-        others = ", an IterableDataset or" if which == "training" else " or"
         raise TaskError(
             f"{who}: the {which} set has the unsupported type {type(dataset).__name__}. Return a map-style dataset "
-            f"(with __len__ and __getitem__){others} weft.data.Shards."
+            "(with __len__ and __getitem__), an IterableDataset or weft.data.Shards."
         )
     if advice := table_advice(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
         raise TaskError(f"{who}: the {which} set {advice}")

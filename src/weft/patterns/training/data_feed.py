@@ -7,33 +7,40 @@ all or some of them.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import numpy as np
+import psutil
 from torch.utils.data import IterableDataset
 
 from weft.data.mirrors import Warn
-from weft.data.partition import Indices, Random
+from weft.data.partition import DIVIDED, Indices, Random
 from weft.data.partition import parse as parse_partitioner
-from weft.data.sampler import Draw, Sampler, bounds_of, opposite, part_of
-from weft.data.seeding import key_int
+from weft.data.sampler import Draw, Sampler
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
-from weft.errors import ConfigError, DataError
+from weft.errors import DataError
 from weft.patterns.context import Context
-from weft.patterns.training.batches import BatchLoader, groups_of
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.patterns.training.batches import SPARE_BATCH_SIZE, BatchLoader, groups_of
+from weft.patterns.training.loading.keyed_batches import make_batch_loader
+from weft.patterns.training.loading.loaders import Loaders
+from weft.patterns.training.loading.stream_feed import DividedStreamFeed, StreamFeed
+from weft.patterns.training.loading.streams import StreamReader, name_of
 from weft.task import Task, count_examples
 
-SPARE_BATCH_SIZE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
-MAX_SPARE_BATCHES = 8  # the most spare batches that a stream offers
+#: Limits for a validation stream, which is read into memory.
+MAX_VALIDATION_EXAMPLES = 200_000
+MAX_VALIDATION_BYTES = 2 << 30
+
+Split = Callable[[Indices], list[Indices]]
 
 
 class Feed(Protocol):
     """One rank's source of training batches. All ranks construct it the same way and call ``next`` in lockstep."""
+
+    loaders: Loaders
 
     def next(self) -> Draw:
         """Return the indices of this rank's part of the next global batch, and the size of that global batch."""
@@ -78,169 +85,71 @@ class Feed(Protocol):
 
 
 class IndexedFeed:
-    """A feed for datasets with random access. A sampler picks the indices, and ``BatchLoader`` loads them."""
+    """A feed for datasets with random access. A sampler picks the indices, and ``BatchLoader`` loads them.
 
-    def __init__(self, sampler: Sampler | ShardSampler, batches: BatchLoader) -> None:
-        # Bind these once, because the loop calls them at every step.
-        self.next, self.batch, self.cut = sampler.next, batches.__call__, sampler.cut
-        self.missing, self.companion = batches.missing, sampler.companion
-        self.num_examples = len(batches.dataset)
-        self.state_dict, self.load_state_dict = sampler.state_dict, sampler.load_state_dict
+    ``split`` divides a local batch into the micro-batches that the worker will ask for, which ``loaders`` prepare.
+    """
+
+    def __init__(self, sampler: Sampler | ShardSampler, batches: BatchLoader, loaders: Loaders, split: Split) -> None:
+        self.sampler = sampler
+        self.batches = batches
+        self.loaders = loaders
+        self.split = split
+        self.missing = batches.missing
+        self.companion = sampler.companion
+        self.state_dict = sampler.state_dict
+        self.load_state_dict = sampler.load_state_dict
+        self._expected: list[Indices] = []  # the micro-batches of this step that are still to come
+        self._number = 0  # of the first of them, counted over all steps
+        self._has_loaders = loaders.is_possible and batches.tensors is None
+
+    def next(self) -> Draw:
+        draw = self.sampler.next()
+        self.batches.epoch = draw.epoch
+        if self._has_loaders:
+            self.loaders.step()
+            self._expect(draw)
+        return draw
+
+    def _expect(self, draw: Draw) -> None:
+        self._number += len(self._expected)
+        self._expected = [indices for indices in self.split(draw.indices) if len(indices)]
+
+    def batch(self, indices: Indices) -> Any:
+        if not (self._expected and np.array_equal(indices, self._expected[0])):
+            return self.batches(indices)
+        loaded = self.loaders.take(self._number, *self._request(indices), self._upcoming)
+        self._number += 1
+        del self._expected[0]
+        return self.batches(indices, loaded)
+
+    def _request(self, indices: Indices) -> tuple[Any, Callable[[], Any]]:
+        return (self.batches.epoch, indices.tobytes()), partial(self.batches.load, indices)
+
+    def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+        """Continue with a loader's own copy of the sampler."""
+        while True:
+            for number, indices in enumerate(self._expected, self._number):
+                if is_own(number):
+                    yield self._request(indices)
+            draw = self.sampler.next()
+            self.batches.epoch = draw.epoch
+            self._expect(draw)
 
     def spares(self) -> Iterator[Any]:
-        for start in range(0, self.num_examples, SPARE_BATCH_SIZE):
-            yield self.batch(np.arange(start, start + SPARE_BATCH_SIZE) % self.num_examples)
+        count = len(self.batches.dataset)
+        for start in range(0, count, SPARE_BATCH_SIZE):
+            yield self.batches(np.arange(start, start + SPARE_BATCH_SIZE) % count)
+
+    def cut(self, shares: Sequence[int]) -> None:
+        self.sampler.cut(shares)
+        self.loaders.close()
 
     def stream_state(self) -> None:
         return None
 
     def load_stream_state(self, state: Any) -> None:
         pass
-
-
-class StreamFeed:
-    """A feed for an IterableDataset.
-
-    Every rank reads the whole stream and keeps its part of each global batch, so the global batches do not depend on
-    the world size. This requires all ranks to see the same sequence. To ensure that for random datasets, the global
-    generators of torch, NumPy and Python are seeded from the stream position during each read.
-    """
-
-    def __init__(
-        self, dataset: IterableDataset[Any], batch: int, rank: int, world: int, seed: int, batches: BatchLoader
-    ) -> None:
-        self.dataset = dataset
-        self.size = batch
-        self.rank = rank
-        self.world = world
-        self.seed = seed
-        self.batches = batches
-        #: The examples per epoch. For a stream without a length, it is None until the first epoch ends.
-        self.num_examples = length_of(dataset)
-        self.epoch, self.position = 0, 0
-        self._bounds: Sequence[int] = range(world + 1)
-        self._iterator: Iterator[Any] | None = None
-        self._newest: list[Any] = []  # the global batch
-        self._first = 0  # its position in the epoch
-        self._restored = False
-        self.missing = batches.missing
-
-    def next(self) -> Draw:
-        examples = self._pull(self.size)
-        if not examples and self.position:
-            self._end_epoch()
-            examples = self._pull(self.size)
-        if not examples:
-            raise DataError(f"{name_of(self.dataset)} yielded no examples in epoch {self.epoch + 1}.")
-        begin, end = part_of(len(examples), self._bounds, self.rank)
-        self._newest, self._first = examples, self.position
-        draw = Draw(
-            np.arange(self.position + begin, self.position + end),
-            len(examples),
-            self.epoch,
-            len(examples) < self.size or self.position + len(examples) == self.num_examples,
-        )
-        self.position += len(examples)
-        if draw.last:
-            self._end_epoch()
-        elif self.num_examples is not None and self.position > self.num_examples:
-            raise self._too_long_error(self.num_examples)
-        return draw
-
-    def batch(self, indices: Indices) -> Any:
-        return self.batches.of([self._newest[i - self._first] for i in indices.tolist()])
-
-    def companion(self, index: int) -> int:
-        return opposite(index, self._first, len(self._newest))
-
-    def spares(self) -> Iterator[Any]:
-        count = len(self._newest)
-        for start in range(0, min(count, MAX_SPARE_BATCHES * SPARE_BATCH_SIZE), SPARE_BATCH_SIZE):
-            yield self.batch(self._first + np.arange(start, start + SPARE_BATCH_SIZE) % count)
-
-    def cut(self, shares: Sequence[int]) -> None:
-        self._bounds = bounds_of(shares, self.world, self.size)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "stream": name_of(self.dataset),
-            "batch": self.size,
-            "num_examples": self.num_examples,
-            "seed": self.seed,
-            "epoch": self.epoch,
-            "drawn": self.position,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        current = self.state_dict()
-        for what in ("stream", "batch", "seed"):
-            if state.get(what) != current[what]:
-                raise ConfigError(
-                    f"Cannot resume the data stream: the checkpoint was saved with {what}={state.get(what)!r}, but "
-                    f"this run has {what}={current[what]!r}. Resume with the original {what}, or start a new run."
-                )
-        self.num_examples = state["num_examples"] if self.num_examples is None else self.num_examples
-        self.epoch, self.position, self._iterator = state["epoch"], state["drawn"], None
-
-    def stream_state(self) -> Any:
-        return cast(Any, self.dataset).state_dict() if self.position and is_stateful(self.dataset) else None
-
-    def load_stream_state(self, state: Any) -> None:
-        if state is not None:
-            self._set_epoch()
-            cast(Any, self.dataset).load_state_dict(state)
-            self._restored = True
-
-    def _pull(self, count: int) -> list[Any]:
-        """Read up to ``count`` more examples of this epoch."""
-        if self._iterator is None:
-            self._iterator = self._begin()
-        return self._read_seeded(self._iterator, self.position, count)
-
-    def _begin(self) -> Iterator[Any]:
-        if not self._restored:
-            self._set_epoch()
-        with preserve_host_rng():
-            seed_everything(key_int(self.seed, "stream", self.epoch))
-            iterator = iter(self.dataset)
-        if not self._restored:
-            for offset in range(0, self.position, self.size):  # skip ahead with the same reads and seeds as before
-                if len(self._read_seeded(iterator, offset, min(self.size, self.position - offset))) == 0:
-                    raise self._too_short_error(offset)
-        self._restored = False
-        return iterator
-
-    def _set_epoch(self) -> None:
-        if hasattr(self.dataset, "set_epoch"):
-            self.dataset.set_epoch(self.epoch)
-
-    def _read_seeded(self, iterator: Iterator[Any], offset: int, count: int) -> list[Any]:
-        with preserve_host_rng():
-            seed_everything(key_int(self.seed, "stream", self.epoch, offset))
-            return list(islice(iterator, count))
-
-    def _end_epoch(self) -> None:
-        if self.num_examples is not None and self.position < self.num_examples:
-            raise self._too_short_error(self.position)
-        if self.num_examples is not None and (self.position > self.num_examples or self._pull(1)):
-            raise self._too_long_error(self.num_examples)
-        self.num_examples = self.num_examples or self.position
-        self.epoch, self.position, self._iterator = self.epoch + 1, 0, None
-
-    def _too_long_error(self, expected: int) -> DataError:
-        return DataError(
-            f"{name_of(self.dataset)} yielded more than {expected} examples in epoch {self.epoch + 1}. Weft takes the "
-            "epoch size from __len__ or from an earlier epoch, so the extra examples would never be used. Fix the "
-            "dataset's __len__, or make it yield the same number of examples in every epoch."
-        )
-
-    def _too_short_error(self, offset: int) -> DataError:
-        expected = self.num_examples or self.position
-        return DataError(
-            f"{name_of(self.dataset)} ended after {offset} of the expected {expected} examples in epoch "
-            f"{self.epoch + 1}. Weft takes the epoch size from __len__ or from an earlier epoch. Fix the dataset's "
-            "__len__, or make it yield the same examples in every epoch."
-        )
 
 
 def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tuple[Any, float]:
@@ -257,21 +166,6 @@ def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tupl
     return batch, weight
 
 
-def length_of(dataset: Any) -> int | None:
-    try:
-        return len(dataset)
-    except (TypeError, NotImplementedError):  # no __len__, or a torch wrapper around a dataset without one
-        return None
-
-
-def name_of(dataset: Any) -> str:
-    return type(dataset).__name__
-
-
-def is_stateful(dataset: Any) -> bool:
-    return hasattr(dataset, "state_dict") and hasattr(dataset, "load_state_dict")
-
-
 def as_indexable(dataset: Any, index: Index | None, warn: Warn = warnings.warn) -> Any:
     """Return a Reader if ``dataset`` is a ``Shards``, so that it can be indexed. Return other datasets unchanged."""
     if isinstance(dataset, Shards):
@@ -285,28 +179,52 @@ def report_once(ctx: Context, text: str) -> None:
     ctx.emit("warning", text=text, once=True)
 
 
-def make_feed(train: Any, ctx: Context, relabeled: Any = None) -> Feed:
+def read_validation_stream(dataset: Any, seed: int) -> Any:
+    """Return the examples of a validation set that is a stream, as a list. Return other datasets unchanged."""
+    if not isinstance(dataset, IterableDataset):
+        return dataset
+    reader = StreamReader(dataset, seed, chunk_size=64, uses_state=False)
+    process = psutil.Process()
+    limit_bytes = process.memory_info().rss + MAX_VALIDATION_BYTES
+    examples: list[Any] = []
+    while reader.cursors:
+        examples += reader.pull()
+        if len(examples) > MAX_VALIDATION_EXAMPLES or process.memory_info().rss > limit_bytes:
+            raise DataError(
+                f"The validation stream {name_of(dataset)} exceeds {MAX_VALIDATION_EXAMPLES:,} examples or "
+                f"{MAX_VALIDATION_BYTES >> 30} GiB, but each worker keeps it in memory. Shorten it, as with "
+                "take(5000), or use a map-style dataset."
+            )
+    return examples
+
+
+def make_feed(train: Any, ctx: Context, relabeled: Any = None, split: Split | None = None) -> Feed:
     """Create this rank's training feed.
 
-    If ``relabeled`` is given, examples are loaded from it instead of ``train``. Label-flipping attackers pass their
-    relabeled copy of the training set here.
+    Args:
+        relabeled: The dataset to load the examples from instead of ``train``, for a label-flipping attacker.
+        split: Divides a local batch into its micro-batches. Without it, the feed starts no loaders.
     """
-    config, index = ctx.config, ctx.facts.indexes.get("training")
+    config = ctx.config
+    index = ctx.facts.indexes.get("training")
     workload = ctx.pattern.workload
-    where = (
-        config.batch,
-        workload.local_batch_of(ctx.rank, ctx.world),
-        workload.num_local_batches(ctx.world),
-        config.seed,
-    )
+    where = (config.batch, workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world))
     dataset = as_indexable(train if relabeled is None else relabeled, index, partial(report_once, ctx))
-    batches = BatchLoader(dataset, ctx.task, ctx.device, ctx.facts.casting)
+    batches = make_batch_loader(dataset, ctx, "training")
+
+    if isinstance(train, IterableDataset):
+        loaders = Loaders(ctx if split else None, train=train)
+        if config.partition == DIVIDED:
+            return DividedStreamFeed(train, ctx, batches, loaders)
+        return StreamFeed(StreamReader.of(train, ctx, loaders, config.batch), *where, batches)
+
+    sampler: Sampler | ShardSampler
     if isinstance(train, Shards):
         assert index is not None
-        return IndexedFeed(ShardSampler(index, *where), batches)
-    if isinstance(train, IterableDataset):
-        return StreamFeed(train, *where, batches)
-    # With clients, the partition has already been applied to them.
-    partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
-    groups = groups_of(train, ctx.task, partitioner)
-    return IndexedFeed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)
+        sampler = ShardSampler(index, *where, config.seed)
+    else:
+        # With clients, the partition has already been applied to them.
+        partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
+        sampler = Sampler(len(train), *where, config.seed, partitioner, *groups_of(train, ctx.task, partitioner))
+    loaders = Loaders(ctx if split else None, train=dataset, collate=ctx.task.collate)
+    return IndexedFeed(sampler, batches, loaders, split or (lambda indices: [indices]))

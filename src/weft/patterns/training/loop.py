@@ -91,7 +91,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     last_memory_step = min(ctx.total_steps, replica.step + MEMORY_STEPS)
     # A split model has its own settings, and in-process workers share the allocator with the user's program.
     tunes_allocator = not ctx.pattern.capabilities.splits_model and ctx.config.cluster != "inprocess"
-    with contextlib.closing(exchange):
+    with contextlib.closing(exchange), contextlib.closing(replica.feed.loaders):
         ended = has_ended()
         # The run may have resumed before this step's evaluation, pause or stop.
         if ended or ctx.scoreboard.is_due(replica.step) or 0 < ctx.pause_at == replica.step:

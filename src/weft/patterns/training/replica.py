@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, cast
 
@@ -26,15 +26,24 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.attributes.extra_state import place_extra_state
 from weft.patterns.training.attributes.saved_attributes import SavedAttributes
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.batches import BatchLoader, check_loss
+from weft.patterns.training.batches import SPARE_BATCH_SIZE, check_loss
 from weft.patterns.training.block_forward import wrap_blocks
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
-from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, report_once, weighted_batch
+from weft.patterns.training.data_feed import (
+    as_indexable,
+    make_feed,
+    read_validation_stream,
+    report_once,
+    weighted_batch,
+)
 from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.gpu_clock import GpuClock
 from weft.patterns.training.huggingface_meta import huggingface_meta
+from weft.patterns.training.loading.dataset_state import DatasetState
+from weft.patterns.training.loading.keyed_batches import make_batch_loader
+from weft.patterns.training.loading.loaders import Loaders
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
@@ -54,6 +63,7 @@ from weft.patterns.training.saved_tensors import place_like
 from weft.patterns.training.task_device import assign_device, place_modules
 from weft.patterns.update import Transform, Update, apply_all
 from weft.resilience.checkpoint import check_same_model
+from weft.resilience.state_broadcast import all_gather_state
 from weft.task import Parameters, Task, count_examples
 
 NULL_CONTEXT: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
@@ -86,6 +96,7 @@ class Replica(WorkerModel):
         assign_device(task, ctx.device)
         seed_everything(key_int(config.seed, "data"))
         train, test = ctx.data or task.data()
+        test = read_validation_stream(test, config.seed)
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
         self.set_model(self._make_model(), type(task).__name__)
@@ -100,9 +111,13 @@ class Replica(WorkerModel):
         self.stepped: Mapping[str, nn.Parameter] = self.params
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self.train = train
-        self.feed = make_feed(train, ctx, self._training_set(train))
+        self.feed = make_feed(train, ctx, self._training_set(train), self._pieces)
         test = as_indexable(test, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
-        self.test_batches = BatchLoader(test, task, ctx.device, ctx.facts.casting)
+        self.test_batches = make_batch_loader(test, ctx, "validation")
+        self.test_loaders = Loaders(ctx, "validation", validation=test, collate=task.collate)
+        self.dataset_state = DatasetState.of(task, train, test)
+        if ctx.facts.loading.saves_state:
+            self.dataset_state.remember()
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
         self.step_seed = key_int(config.seed, "step", self.data_rank) >> 1  # leave room to add the step
@@ -184,7 +199,7 @@ class Replica(WorkerModel):
         """Run forward and backward on a local batch. Return (loading time in seconds, summed loss, total weight)."""
         spans, gpu, data_s, loss_sum, weight = self.spans, self.gpu, 0.0, 0.0, 0.0
         losses: list[tuple[Tensor, float, Indices]] = []
-        pieces = self._pieces(draw)
+        pieces = self._pieces(draw.indices)
         last = max((k for k, indices in enumerate(pieces) if len(indices)), default=0)
         for k, indices in enumerate(pieces):
             loading = time.perf_counter()
@@ -252,8 +267,8 @@ class Replica(WorkerModel):
         with discard_writes(self.buffers.running_places):
             return self._loss(batch)
 
-    def _pieces(self, draw: Draw) -> list[Indices]:
-        return split_microbatches(draw.indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
+    def _pieces(self, indices: Indices) -> list[Indices]:
+        return split_microbatches(indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
 
     def _loss(self, batch: Any) -> Tensor:
         return self.task.loss(self.model, batch)
@@ -334,14 +349,31 @@ class Replica(WorkerModel):
         pieces = np.split(mine, range(size, len(mine) - least + 1, size))
         pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
         spare = np.arange(min(SPARE_BATCH_SIZE, self.num_test))  # filler for a rank that runs out of examples first
-        with self._evaluation_mode():
-            for indices in pieces if longest else ():
-                batch = self.test_batches(indices if len(indices) else spare)
+        pieces = pieces if longest else []
+        batches = self._validation_batches([indices if len(indices) else spare for indices in pieces])
+        with self._evaluation_mode(), contextlib.closing(self.test_loaders):
+            for indices, batch in zip(pieces, batches, strict=True):
                 with self.precision():
                     parts = self._evaluate(batch)
                 if len(indices):
                     totals.add(parts)
         return totals
+
+    def _validation_batches(self, pieces: list[Indices]) -> Iterator[Any]:
+        batches = self.test_batches
+        if batches.tensors is not None or len(pieces) == 1:
+            yield from map(batches, pieces)
+            return
+        loads = [partial(batches.load, indices) for indices in pieces]
+
+        def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
+            return ((later, loads[later]) for later in range(number, len(pieces)) if is_own(later))
+
+        self.test_loaders.lanes = len(pieces)
+        self.test_loaders.begin_measurement()
+        for number, indices in enumerate(pieces):
+            self.test_loaders.step()
+            yield batches(indices, self.test_loaders.take(number, number, loads[number], upcoming))
 
     @contextlib.contextmanager
     def _evaluation_mode(self) -> Iterator[None]:
@@ -358,10 +390,14 @@ class Replica(WorkerModel):
     def state(self) -> dict[str, Any]:
         """Return the checkpoint state that rank 0 saves for all workers. All ranks must call this together."""
         own = host_rng_state().to(self.ctx.device)
-        return {
+        state: dict[str, Any] = {
             "host_random": [state.cpu() for state in self.link.all_gather(own)],  # by rank
             "draws": rng_streams(self.ctx.pattern, self.link.world),
-        } | replica_state(self)
+        }
+        if self.ctx.facts.loading.saves_state:
+            gathered = all_gather_state(self.link, self.dataset_state.state_dict())
+            state["datasets"] = dict(zip(state["draws"], gathered, strict=True))  # by local batch
+        return state | replica_state(self)
 
     def _model_state(self) -> dict[str, Any]:
         return dict(self.model.state_dict())
@@ -390,6 +426,8 @@ class Replica(WorkerModel):
         load_chain(self.chain, state["chain"])
         self.feed.load_state_dict(meta["sampler"])
         self.feed.load_stream_state(state.get("stream"))
+        if "datasets" in state:
+            self.dataset_state.load_state_dict(state["datasets"][self.data_rank % len(state["datasets"])])
         if self.balancer is not None and "balance" in meta:
             self.balancer.load_state_dict(meta["balance"])
             self.feed.cut(self.balancer.shares)

@@ -11,7 +11,7 @@ import random
 import zlib
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import numpy as np
@@ -66,6 +66,23 @@ def preserve_host_rng() -> Iterator[None]:
     finally:
         random.setstate(python)
         np.random.set_state(numpys)
+
+
+def cpu_rng_state() -> tuple[Any, ...]:
+    """Return a comparable state of the generators that ``seed_cpu`` seeds."""
+    _, key, *position = np.random.get_state()
+    return torch.get_rng_state().numpy().tobytes(), cast(Any, key).tobytes(), position, random.getstate()
+
+
+@contextmanager
+def preserve_cpu_rng() -> Iterator[None]:
+    """Restore the generators that ``seed_cpu`` seeds on exit."""
+    state = torch.get_rng_state()
+    try:
+        with preserve_host_rng():
+            yield
+    finally:
+        torch.set_rng_state(state)
 
 
 @contextmanager

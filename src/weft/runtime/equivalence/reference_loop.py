@@ -57,6 +57,7 @@ class ReferenceLoop:
         self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.step = 0
         self.path_length = 0.0  # the sum of the norms of all updates
+        self.is_batch_random = request.facts.loading.is_batch_random
         self.least = request.facts.least_examples
         self.least_in_piece = 2 if request.facts.running else self.least
         self.pipeline, self.seed, self.step_draws = (
@@ -107,7 +108,7 @@ class ReferenceLoop:
         self._begin(0)
         before = random_state(self.params.values())
         loss, _ = self._backward(np.concatenate(self.shares), weighted=False)
-        return loss, random_state(self.params.values()) != before
+        return loss, self.is_batch_random or random_state(self.params.values()) != before
 
     def run_local_batches(self) -> float:
         """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""

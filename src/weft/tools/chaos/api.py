@@ -56,6 +56,7 @@ def chaos(
     device: str = "auto",
     partition: str = "shuffle",
     threads: int = 1,
+    loaders: int | str | None = None,
     deadline_s: float = 60.0,
     link: str = "auto",
     collective: str = "auto",

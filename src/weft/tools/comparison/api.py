@@ -54,6 +54,7 @@ def compare(
     device: str = "auto",
     partition: str = "shuffle",
     threads: int = 1,
+    loaders: int | str | None = None,
     deadline_s: float = 60.0,
     network: str | None = None,
     hosts: str | Sequence[str] = "",

@@ -69,6 +69,7 @@ def tune(
     device: str | None = None,
     partition: str | None = None,
     threads: int | None = None,
+    loaders: int | str | None = None,
     deadline_s: float | None = None,
     watcher: SearchWatcher | None = None,
     interrupts: Interrupts | None = None,

@@ -37,8 +37,8 @@ from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.batches import SPARE_BATCH_SIZE
 from weft.patterns.training.blocks import find_blocks
-from weft.patterns.training.data_feed import SPARE_BATCH_SIZE
 from weft.patterns.training.evaluation import validate_sums
 from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
@@ -274,7 +274,7 @@ class SplitReplica(Replica):
         started_at = time.perf_counter()
         batches = []
         weights = []
-        for microbatch in self._pieces(draw):
+        for microbatch in self._pieces(draw.indices):
             batch, weight = self.load_weighted(microbatch)
             batches.append(batch)
             weights.append(float(weight))

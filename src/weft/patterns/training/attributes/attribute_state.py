@@ -318,17 +318,14 @@ def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
     )
 
 
-def input_state_warning(task: Task, dataset: Any) -> str:
-    """Return a warning if the task holds an iterator, or its training set a random generator. Neither is saved."""
-    for holder, kinds in ((task, Iterator), (dataset, GENERATORS)):
-        for name, value in getattr(holder, "__dict__", {}).items():
-            if isinstance(value, kinds) and not (
-                isinstance(value, IOBase) or any(map(has_state_dict, (holder, value)))
-            ):
-                return (
-                    f"Checkpoints do not hold {type(holder).__name__}.{name}, so a resumed run resets it. If training "
-                    "draws from it, sample with the global generator of torch or NumPy instead."
-                )
+def iterator_warning(task: Task) -> str:
+    """Return a warning if the task holds an iterator, such as a second loader, whose position is not saved."""
+    for name, value in vars(task).items():
+        if isinstance(value, Iterator) and not (isinstance(value, IOBase) or any(map(has_state_dict, (task, value)))):
+            return (
+                f"Checkpoints do not hold {type(task).__name__}.{name}, so a resumed run resets it. If training "
+                "draws from it, sample with the global generator of torch or NumPy instead."
+            )
     return ""
 
 

@@ -1,0 +1,1 @@
+"""The input pipeline: keyed random numbers, loader processes, streams and the state of datasets."""
