@@ -136,9 +136,8 @@ class Task(ABC):
         rows: ``table.to_dict("records")``.
 
         Returns:
-            A (training, validation) pair. Each is a map-style dataset, which supports ``len`` and ``dataset[i]``, or a
-            ``weft.data.Shards``. The training set may also be an ``IterableDataset`` (see docs/data.md for its
-            requirements).
+            A (training, validation) pair. Each is a map-style dataset, which supports ``len`` and ``dataset[i]``, a
+            ``weft.data.Shards``, or an ``IterableDataset`` (see docs/streams.md for its requirements).
 
         Example:
             def data(self):

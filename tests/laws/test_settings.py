@@ -52,7 +52,16 @@ BASE_OPTIONS = {
 }
 PROCESSES: dict[str, Any] = {"cluster": "local"}
 #: Fields of ``Config`` that users do not set, or that have their own table.
-NOT_SETTINGS = {"task", "pattern", "pattern_options", "measured", "skipped_steps", "grain_bytes", "gathers_bf16", "keys_examples"}
+NOT_SETTINGS = {
+    "task",
+    "pattern",
+    "pattern_options",
+    "measured",
+    "skipped_steps",
+    "grain_bytes",
+    "gathers_bf16",
+    "keys_examples",
+}
 
 # -- effects
 

@@ -269,7 +269,7 @@ def collect_facts(
         samples=samples,
         activation_bytes=step.activation_bytes * local_batch // microbatch,
         recomputed_bytes=recomputed * local_batch // microbatch,
-        unsaved=step.unsaved or loading.unsaved or iterator_warning(task),
+        unsaved=" ".join(filter(None, [step.unsaved, loading.unsaved, iterator_warning(task)])),
         loading=loading,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
