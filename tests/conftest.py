@@ -34,6 +34,7 @@ IMPORTS = (
 NOT_FOR_WORKERS = ("PYTEST_CURRENT_TEST", "COLUMNS", "TERM", "FORCE_COLOR")
 
 os.environ[SESSION_VARIABLE] = str(os.getpid())
+os.environ["HF_UPDATE_DOWNLOAD_COUNTS"] = "0"  # otherwise datasets reports each load_dataset() to its server
 
 pytest.register_assert_rewrite("weft.testing.conformance")
 

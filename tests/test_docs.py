@@ -48,6 +48,7 @@ ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 #: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
 ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
+ELSEWHERE += ("python examples/image_folder.py",)  # the workplace below has a smaller sample
 ELSEWHERE += ("weft doctor",)  # tests/tools/doctor/ runs it
 #: Commands that are only parsed, because they also run with more arguments: here, or in tests/scripts/ddp/.
 REPEATED = {
@@ -57,7 +58,7 @@ REPEATED = {
 }
 CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
 #: Arguments that threads cannot run, or whose point is the link between processes.
-NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}
+NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers", "--loaders"}
 
 
 class Block(NamedTuple):
@@ -164,6 +165,7 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     clicks = pyarrow.table({"age": range(16), "price": [0.5] * 16, "clicked": [0, 1] * 8})
     for name in ("train", "test"):
         pyarrow.parquet.write_table(clicks, place / "clicks" / f"{name}-0.parquet")
+    runpy.run_path(ROOT / "examples" / "image_folder.py")["write_sample"](place / "shapes", per_class=30)
     (place / "books").mkdir()
     for name in ("book.txt", "books/one.txt"):
         (place / name).write_text("It is a truth universally acknowledged. " * 200)
@@ -188,6 +190,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if program != "weft" or verb == "launch" or "--" in args:
         run_in_shell(command.replace("examples/", f"{shlex.quote(str(ROOT))}/examples/"))
         return
+    args = [arg.replace("examples/", f"{ROOT}/examples/") for arg in args]
     if verb == "suggest":
         args[0] = weft.run("keyboard", steps=1, cluster="inprocess").run_dir
     args = [re.sub(r"^size=\w+$", "size=tiny" if verb in ("compare", "tune") else "size=small", arg) for arg in args]
@@ -283,10 +286,9 @@ class Fragments(weft.Task):
 
 
 def python_blocks() -> list[Any]:
-    """Three pages have files or parts of scripts, which other tests run."""
-    found = [
-        b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "attach.md", "scripts.md")
-    ]
+    """Some pages have files, parts of scripts or special data, which other tests run."""
+    elsewhere = ("add_a_pattern.md", "attach.md", "scripts.md", "streams.md")
+    found = [b for b in blocks() if b.kind == "python" and b.page not in elsewhere]
     return [
         pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|tune)\(", block.text))))
         for block in found
@@ -310,6 +312,25 @@ def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
         is_client = "client_of" in methods[0]
         pattern = {"pattern": "federated", "pattern_options": {"rounds": 1}} if is_client else {"steps": 1}
         assert weft.run(task, workers=1, batch=8, cluster="inprocess", run_dir=tmp_path / "run", **pattern).loss >= 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("block", [b for b in blocks() if b.page == "streams.md"], ids=["datasets", "webdataset"])
+def test_streams_as_documented(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import datasets
+    import webdataset
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path)
+    for name in ("test", *(f"train-{number:03}" for number in range(128))):
+        Path(f"{name}.jsonl").write_text('{"text": "ab"}\n')
+        with webdataset.TarWriter(f"{name}.tar") as tar:
+            tar.write({"__key__": name, "jpg": np.zeros((2, 2, 3), np.uint8), "cls": 1})
+    names: dict[str, Any] = {"datasets": datasets, "webdataset": webdataset}
+    exec(block.text, names)
+    methods = {"data": names["data"], "tokenize": lambda self, row: {"x": torch.ones(2) * len(row["text"])}}
+    task = type("Documented", (Fragments,), methods)()
+    assert weft.run(task, workers=2, batch=8, steps=2, partition="shards", cluster="inprocess").loss >= 0
 
 
 @pytest.mark.ci

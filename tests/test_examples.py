@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,11 @@ def test_the_unusual_task_resumes_bit_equal(tmp_path: Path) -> None:
     result = weft.run(**job, run_dir=tmp_path / "run", restarts=1, faults=[kill(rank=0, step=33)])
     got = final_parameters(result.run_dir)
     assert all(torch.equal(got[n], truth[n]) for n in truth)
+
+
+@pytest.mark.multiprocess
+def test_the_image_classifier_learns_from_its_sample(tmp_path: Path) -> None:
+    runpy.run_path(EXAMPLES / "image_folder.py")["write_sample"](tmp_path / "shapes", per_class=150)
+    job = {"task_options": {"data": str(tmp_path / "shapes"), "size": 32}, "workers": 2, "loaders": 1, "batch": 32}
+    result = weft.run(str(EXAMPLES / "image_folder.py"), **job, epochs=20, run_dir=tmp_path / "run")
+    assert result.metrics["accuracy"] > 0.6  # of three classes

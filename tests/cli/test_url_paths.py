@@ -54,7 +54,7 @@ OTHER_PATHS = {
 }
 NOT_PATHS = """
     address args attack balance cluster collective compress device dtype env faults goal join_at keep_best link listen
-    metric name network o partition pattern patterns save_every space stop_early t target text to track
+    loaders metric name network o partition pattern patterns save_every space stop_early t target text to track
 """
 CALLS = {
     "attach": lambda url: weft.attach(run_dir=url),

@@ -207,7 +207,7 @@ def test_topping_up_takes_from_the_largest_and_leaves_the_others() -> None:
     assert topped == [plain[0] - missing, plain[1], *(max(size, 12) for size in plain[2:])]
 
 
-@pytest.mark.parametrize("name", sorted(set(ALL) - {"shuffle"}))
+@pytest.mark.parametrize("name", sorted(set(ALL) - {"shuffle", "shards"}))
 def test_the_seed_decides_and_nothing_else(name: str) -> None:
     labels = np.arange(200) % 10
     keys = np.arange(200) // 4

@@ -197,7 +197,7 @@ def test_memory_stays_flat_on_a_set_ten_times_its_cap(tmp_path: Path, kind: str)
         "from weft.data.shard_sampler import ShardSampler\n"
         "import weft.data.formats as f\n"
         f"shards = Shards({str(tmp_path / '*.*')!r}, buffer_mb={buffer_mb})\n"
-        "if sys.argv[1] in ('csv', 'parquet'): import pyarrow.csv, pyarrow.parquet\n"
+        "if sys.argv[1] in ('csv', 'parquet'): import pyarrow.csv, pyarrow.parquet; pyarrow.array([0])\n"  # imports pandas
         "def data_kb(): return int(next(l for l in open('/proc/self/status') if l.startswith('VmData')).split()[1])\n"
         "warm = Reader(shards, shards.scan()); warm.records(np.arange(9)); del warm\n"
         f"limit = data_kb() * 1024 + 3 * {buffer_mb * MB} + {4 * MB}\n"

@@ -45,6 +45,7 @@ RUNS = {
     "synthetic": {},
     "wordvec": {},
     "recommend": {},
+    "image_folder.py": {"task_options": {"data": "shapes"}, "loaders": 2},
     "fine_tune.py": {"task_options": {"model": "bert", "data": "texts.csv"}},
     "flower/digits_task.py": {"pattern": weft.Federated(rounds=2), "steps": None},
     "sites/tumors.py": {"pattern": weft.Federated(rounds=2), "steps": None},
@@ -85,6 +86,8 @@ def test_a_task(tmp_path, monkeypatch, name):
         pytest.importorskip("peft")
         save_model("bert", Path("bert"))
         save_texts(Path("texts.csv"))
+    if name == "image_folder.py":
+        runpy.run_path(EXAMPLES / name)["write_sample"]("shapes", per_class=30)
     if name == "sites/tumors.py":
         runpy.run_path(EXAMPLES / "sites" / "make_data.py")
     task = name if name in TASKS else str(EXAMPLES / name)

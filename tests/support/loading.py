@@ -65,10 +65,10 @@ class OwnGenerators(Noisy):
 class Hidden(Noisy):
     def __init__(self, *args):
         super().__init__(*args)
-        self.draw = np.random.default_rng(0).normal
+        self.draws = iter(np.random.default_rng(0).normal(size=10_000).tolist())
 
     def noise(self, index):
-        return self.draw()
+        return next(self.draws)
 
 
 class SharedFile(Noisy):
