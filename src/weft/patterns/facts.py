@@ -227,6 +227,7 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_batch_random: bool = False  # building a batch from its examples samples random numbers
     why_in_worker: str = ""  # why loader processes cannot be used, if they cannot
     saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
+    counters: tuple[str, ...] = ()  # the paths in it that change when a batch is loaded again
     unsaved: str = ""  # a note on state of the data that checkpoints omit
     replays_stream: bool = False  # the stream's state_dict does not restore its position exactly
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1]
@@ -34,5 +35,6 @@ def is_own(file: str) -> bool:
     return path.is_relative_to(PACKAGE) and not path.is_relative_to(PACKAGE / "tasks")
 
 
+@cache
 def is_library(file: str) -> bool:
     return is_own(file) or any(part in file for part in LIBRARIES)

@@ -60,7 +60,8 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
     state = DatasetState.of(task, data.train, data.test)
     state.remember()
     expected = load()
-    saved = copy.deepcopy(state.state_dict())
+    counters = state.changed()
+    saved = copy.deepcopy(state.state_dict(counters))
     following = load()
     has_state = bool(saved) or following != expected
     found: dict[str, Any] = {}
@@ -68,6 +69,7 @@ def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dic
         owner = abbreviate_names(list(saved)) or "a place that Weft cannot find"
         found["why_in_worker"] = f"loading keeps its own state in {owner}"
         found["saves_state"] = can_save and bool(saved) and is_savable(saved)
+        found["counters"] = tuple(counters)
         state.load_state_dict(saved)
         if not found["saves_state"] or load() != following:
             found["unsaved"] = (

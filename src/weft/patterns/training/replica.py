@@ -116,8 +116,6 @@ class Replica(WorkerModel):
         self.test_batches = make_batch_loader(test, ctx, "validation")
         self.test_loaders = Loaders(ctx, "validation", validation=test, collate=task.collate)
         self.dataset_state = DatasetState.of(task, train, test)
-        if ctx.facts.loading.saves_state:
-            self.dataset_state.remember()
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
         self.step_seed = key_int(config.seed, "step", self.data_rank) >> 1  # leave room to add the step
@@ -395,7 +393,7 @@ class Replica(WorkerModel):
             "draws": rng_streams(self.ctx.pattern, self.link.world),
         }
         if self.ctx.facts.loading.saves_state:
-            gathered = all_gather_state(self.link, self.dataset_state.state_dict())
+            gathered = all_gather_state(self.link, self.dataset_state.state_dict(self.ctx.facts.loading.counters))
             state["datasets"] = dict(zip(state["draws"], gathered, strict=True))  # by local batch
         return state | replica_state(self)
 

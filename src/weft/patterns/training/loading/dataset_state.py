@@ -7,9 +7,10 @@ every step, because it only samples large containers.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from functools import cache
-from types import CodeType, FunctionType, MethodType
+from multiprocessing.sharedctypes import Synchronized
+from types import CodeType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -68,18 +69,26 @@ class DatasetState:
     def changed(self) -> list[str]:
         return [path for path, each in self.references().items() if self._has_changed(path, each.value)]
 
+    def grown(self) -> list[str]:
+        """Return the paths of the dicts and sets whose size has changed, such as a vocabulary or a cache."""
+        tables = {path: each.value for path, each in self._kept.items() if isinstance(each.value, dict | set)}
+        return [path for path, table in tables.items() if self._has_changed(path, table)]
+
     def _has_changed(self, path: str, value: Any) -> bool:
         return bool(mark_of(value) != self._baseline.get(path, ()))
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the generators and of objects with a ``state_dict``, and the numbers that changed."""
+    def state_dict(self, counters: Container[str]) -> dict[str, Any]:
+        """Return the state of the generators and of objects with a ``state_dict``, and the numbers in ``counters``.
+
+        Another number may describe something that is not saved, such as which file is in memory.
+        """
         state: dict[str, Any] = {}
         for path, (_, _, value) in self.references().items():
             if isinstance(value, GENERATORS):
                 state[path] = generator_state(value)
             elif has_state_dict(value) and not isinstance(value, nn.Module | type):
                 state[path] = value.state_dict()
-            elif isinstance(value, int | float) and path in self._baseline and self._has_changed(path, value):
+            elif isinstance(value, int | float) and path in counters:
                 state[path] = value
         return state
 
@@ -109,10 +118,7 @@ def references_of(thing: Any) -> Iterator[Reference]:
             yield Reference(None, "self", thing.__self__)
     elif isinstance(thing, type):
         if thing.__module__ != "builtins":
-            for name, member in vars(thing).items():
-                is_users = isinstance(member, FunctionType) and not is_library(member.__code__.co_filename)
-                if name != "__init__" and (is_users or isinstance(member, (*GENERATORS, int, float))):
-                    yield Reference(thing, name, member)
+            yield from (Reference(thing, name, vars(thing).get(name)) for name in members_of(thing))
             yield Reference(None, "base", thing.__base__)
     elif isinstance(thing, (*SEQUENCES, *MAPPINGS)) and len(thing) > MAX_ITEMS:  # type: ignore[arg-type]
         return
@@ -141,6 +147,17 @@ def task_attributes(task: Task, function: FunctionType) -> Iterator[Reference]:
 
 
 @cache
+def members_of(kind: type) -> list[str]:
+    """Return the names of the user's methods and of the generators and settings in a class."""
+    names = []
+    for name, member in vars(kind).items():
+        is_users = isinstance(member, FunctionType) and not is_library(member.__code__.co_filename)
+        if name != "__init__" and (is_users or isinstance(member, (*GENERATORS, int, float, NoneType))):
+            names.append(name)
+    return names
+
+
+@cache
 def names_in(code: CodeType) -> tuple[str, ...]:
     nested = (name for each in code.co_consts if isinstance(each, CodeType) for name in names_in(each))
     return (*code.co_names, *nested)
@@ -157,6 +174,8 @@ def mark_of(value: Any) -> Any:
         detail = value._version
     elif isinstance(value, np.ndarray) and value.flags.writeable:
         detail = value.flat[:: 1 + value.size // MAX_VALUES].tobytes()
+    elif isinstance(value, Synchronized):
+        detail = value.value
     elif isinstance(value, list):
         detail = len(value), [id(item) for item in value[:: 1 + len(value) // MAX_ITEMS]]
     elif isinstance(value, (*SEQUENCES, *MAPPINGS)):

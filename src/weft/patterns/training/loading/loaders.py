@@ -137,6 +137,8 @@ class Loaders:
     def step(self) -> None:
         """Mark the start of a step. With ``--loaders auto``, add loaders if the latest steps call for them."""
         if self.is_auto and self._steps in AUTO_STEPS:
+            if self._steps == 1 and not self.count:
+                self.state.remember()
             if self._steps > 1 and self._load_s > MIN_ITEM_S * self._items:
                 self._adapt()
             self.begin_measurement()
@@ -152,7 +154,16 @@ class Loaders:
 
         # After a fork, each page that the worker writes to exists twice.
         has_room = not 0 < memory_left() < workers * psutil.Process().memory_info().rss
-        if needed > self.count and self._waited_s > MIN_GAIN * other_s and has_room:
+        if needed <= self.count or self._waited_s <= MIN_GAIN * other_s or not has_room:
+            return
+        if not self.count and (grown := self.state.grown()):
+            self.is_auto = False
+            text = (
+                f"No {self.name} loaders are started, because {grown[0]} grows, and each loader would fill its own "
+                "copy. If it is only a cache, set --loaders to a number."
+            )
+            ctx.emit("warning", text=text, once=True)
+        else:
             self.count = needed
             self.close()
             ctx.emit("loaders", dataset=self.name, count=needed)

@@ -38,7 +38,7 @@ class StreamFeed:
         self.rank = rank
         self.world = world
         self.batches = batches
-        #: The examples per epoch. For a stream without a length, it is None until the first epoch ends.
+        #: The examples per epoch. For a stream without a length, it is None at least until the first epoch ends.
         self.num_examples = length_of(reader.dataset)
         self.position = 0  # the examples that all ranks have taken in this epoch
         self._bounds: Sequence[int] = range(world + 1)
@@ -107,10 +107,10 @@ class StreamFeed:
         self.reader.begin(state["epoch"], [Cursor(offset=self.position)])
 
     def stream_state(self) -> Any:
-        return self.reader.cursor.state
+        return self.reader.state
 
     def load_stream_state(self, state: Any) -> None:
-        self.reader.cursor.state = state
+        self.reader.restore(state)
         if self.loaders.is_auto and self.position > LONG_REPLAY * self.size:
             self.loaders.count = 1  # a loader that starts later may have to replay the stream a second time
 
@@ -123,7 +123,8 @@ class StreamFeed:
             )
         if self.num_examples is not None and (self.position > self.num_examples or self.reader.pull()):
             raise self._too_long_error()
-        self.num_examples = self.position
+        if not hasattr(self.reader.dataset, "set_epoch"):  # reshuffling may change the size, as with packing
+            self.num_examples = self.position
         self.position = 0
         self.reader.begin(self.reader.epoch + 1)
 

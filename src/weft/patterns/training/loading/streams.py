@@ -74,6 +74,7 @@ class StreamReader:
         self.loaders = loaders or Loaders()
         self.uses_state = uses_state
         self.threads = one_thread if is_single_threaded else nullcontext
+        self.state: Any = None  # the stream's state_dict after the latest chunk, even if that ended an epoch
         self.begin(0)
         self.loaders.lanes = min(OPEN_SHARDS, len(self.cursors))
 
@@ -98,6 +99,18 @@ class StreamReader:
         if cursors is not None:
             self.loaders.close()
 
+    def restore(self, state: Any) -> None:
+        """Continue an undivided stream from ``state``. At the start of an epoch, it is from the end of the last one."""
+        self.state = state
+        if self.cursor.offset:
+            self.cursor.state = state
+        elif state is not None and self.uses_state:
+            # A restored stream either has an empty pass left, which this uses up, or starts the next one.
+            self.dataset.load_state_dict(copy.deepcopy(state))
+            with preserve_host_rng():
+                if list(islice(self.dataset, 1)):
+                    self.dataset.load_state_dict(state)
+
     @property
     def cursor(self) -> Cursor:
         """The cursor to read next. Any subset of the cursors, such as a loader's, is read in the same order."""
@@ -113,7 +126,7 @@ class StreamReader:
     def advance(self, chunk: Chunk) -> None:
         cursor = self.cursor
         cursor.offset += len(chunk.examples)
-        cursor.state = chunk.state
+        cursor.state = self.state = chunk.state
         cursor.used = 0
         if len(chunk.examples) < self.chunk_size:
             self.cursors.remove(cursor)
