@@ -16,7 +16,7 @@ from weft.errors import ConfigError, DataError, Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.filterwarnings("error:.*loaders")]
 
 TOTAL = sum(SIZES)
 STEPS = 70
@@ -44,18 +44,17 @@ class Trial:
     def resume(self, **settings):
         return final_parameters(weft.resume(self.folder / "run", task=self.task(), **settings).run_dir)
 
-    def records(self, kind, launch=-1):
-        """Return the (step, value) records of each process, apart from the preflight."""
+    def records(self, launch=-1):
+        """Return the records of each process, apart from the preflight."""
         files = [map(json.loads, path.read_text().splitlines()) for path in self.launches[launch].glob("*.jsonl")]
         by_process = [list(records) for records in files]
-        trained = [own for own in by_process if not any(each[0] == "preflight" for each in own)]
-        return [[each[1:] for each in own if each[0] == kind] for own in trained]
+        return [own for own in by_process if ["preflight"] not in own]
 
     def global_batches(self):
         by_step = {}
         for launch in range(len(self.launches)):
             own = {}
-            for step, ids in sum(self.records("step", launch), []):  # noqa: RUF017
+            for _, step, ids in (each for records in self.records(launch) for each in records if each[0] == "step"):
                 own.setdefault(step, []).extend(ids)
             by_step |= own
         return [by_step[step] for step in range(STEPS)]
@@ -76,7 +75,7 @@ def test_divided_stream_yields_each_example_once_and_resumes_exactly(tmp_path, k
     plain.assert_each_example_once_per_epoch()
 
     # No example is read twice, and the updates are those of one process on the same global batches.
-    reads = Counter(each for own in plain.records("read") for _, each in own)
+    reads = Counter(each for own in plain.records() for kind, each, *_ in own if kind == "read")
     assert max(reads.values()) <= 1 + sum(map(len, plain.global_batches())) // TOTAL
     task = plain.task()
     task.data = lambda: ([{"id": each} for each in range(TOTAL)], None)
@@ -86,6 +85,7 @@ def test_divided_stream_yields_each_example_once_and_resumes_exactly(tmp_path, k
     with pytest.raises(MemberFailed):
         disturbed.run(**DIVIDED, loaders=2, faults=[kill(rank=1, step=40)])
     assert max_abs_difference(disturbed.resume(loaders=3), expected) == 0
+    assert len(disturbed.records()) == 3 + 8  # the workers, and a loader for each shard
 
 
 def test_resume_of_a_divided_stream_replays_nothing_but_the_current_chunks(tmp_path):
@@ -93,8 +93,8 @@ def test_resume_of_a_divided_stream_replays_nothing_but_the_current_chunks(tmp_p
     with pytest.raises(MemberFailed):
         trial.run(**DIVIDED, loaders=0, save_every=15, faults=[kill(rank=1, step=16)])
     trial.resume()
-    first_reads = [sum(step == 15 for step, _ in own) for own in trial.records("read")]
-    assert 0 < max(first_reads) <= 2 * 32  # each worker had trained on 120 examples
+    first_reads = [[each[0] for each in own].index("step") for own in trial.records()]
+    assert max(first_reads) <= 9 + 2 * 32  # the validation set and two chunks; each worker had trained on 120 examples
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "webdataset"])

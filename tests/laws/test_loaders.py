@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import re
@@ -83,7 +84,10 @@ def test_result_is_bit_equal_for_any_number_of_loaders_across_a_kill_and_a_resum
     expected = train(tmp_path, name="0", loaders=0, **same)
     assert max_abs_difference(train(tmp_path, name="1", loaders=1, **same), expected) == 0
     assert (
-        max_abs_difference(train(tmp_path, name="3", loaders=3, restarts=1, faults=[kill(rank=1, step=7)], **same), expected) == 0
+        max_abs_difference(
+            train(tmp_path, name="3", loaders=3, restarts=1, faults=[kill(rank=1, step=7)], **same), expected
+        )
+        == 0
     )
     assert [counts(tmp_path / name) for name in "013"] == [[], [1, 1], [3, 3, 3, 3]]
     assert not any(psutil.pid_exists(pid) for pids in loader_pids(tmp_path / "3").values() for pid in pids)
@@ -276,3 +280,34 @@ def test_hugging_face_datasets_work_as_they_are(tmp_path, kind):
 def test_invalid_settings_are_rejected(tmp_path, settings, words):
     with pytest.raises(weft.ConfigError, match=words):
         train(tmp_path, **settings)
+
+
+class GrowingLimit(Regression):
+    """Trains on a stream whose filter is loosened at the fifth step."""
+
+    calls = 0
+
+    def data(self):
+        rows, test = super().data()
+
+        class Filtered(torch.utils.data.IterableDataset):
+            limit = 1.0
+
+            def __iter__(self):
+                return (row for row in itertools.cycle(rows) if row[0][0] < self.limit)
+
+        self.stream = Filtered()
+        return self.stream, test
+
+    def loss(self, model, batch):
+        self.calls += 1
+        self.stream.limit = 1.0 if self.calls < 5 else 2.0
+        return super().loss(model, batch)
+
+
+@pytest.mark.multiprocess
+def test_changing_a_stream_that_a_loader_reads_is_reported(tmp_path):
+    train(tmp_path, GrowingLimit(), loaders=1, workers=1)
+    assert any(
+        "may differ from that of --loaders 0" in text and "limit" in text for text in warnings_of(tmp_path / "run")
+    )

@@ -194,8 +194,7 @@ class Library(Watched):
         return {}
 
     def read(self, example):
-        if self.clock is not None:
-            self.note("read", self.clock.last_epoch, example["id"])
+        self.note("read", example["id"])
         return example
 
     def loss(self, model, batch):

@@ -441,6 +441,7 @@ def test_memory_does_not_follow_the_row_group(tmp_path: Path) -> None:
         "from weft.data.shards import Reader, Shards\n"
         f"shards = Shards({str(tmp_path / 't.parquet')!r}, buffer_mb=8)\n"
         "def peak_kb(): return int(next(l for l in open('/proc/self/status') if l.startswith('VmHWM')).split()[1])\n"
+        "pyarrow.array([0])\n"  # imports pandas, if it is installed
         "before = peak_kb()\n"
         "reader = Reader(shards, shards.scan())\n"
         "assert reader.records(np.array([5_000_000, 3]))['id'].tolist() == [5_000_000, 3]\n"

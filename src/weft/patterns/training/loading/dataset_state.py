@@ -6,6 +6,7 @@ every step, because it only samples large containers.
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from functools import cache
@@ -70,9 +71,13 @@ class DatasetState:
         return [path for path, each in self.references().items() if self._has_changed(path, each.value)]
 
     def grown(self) -> list[str]:
-        """Return the paths of the dicts and sets whose size has changed, such as a vocabulary or a cache."""
-        tables = {path: each.value for path, each in self._kept.items() if isinstance(each.value, dict | set)}
-        return [path for path, table in tables.items() if self._has_changed(path, table)]
+        """Return the paths of the user's dicts and sets whose size has changed, such as a vocabulary or a cache."""
+        paths = []
+        for path, (holder, _, value) in self._kept.items():
+            if isinstance(value, dict | set) and self._has_changed(path, value):
+                if not is_library(getattr(inspect.getmodule(type(holder)), "__file__", "")):
+                    paths.append(path)
+        return paths
 
     def _has_changed(self, path: str, value: Any) -> bool:
         return bool(mark_of(value) != self._baseline.get(path, ()))

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import psutil
+from torch.utils.data import IterableDataset
 
 from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
@@ -69,6 +70,7 @@ class Loaders:
         self.is_auto = ctx is not None and ctx.config.loaders is None
         self.lanes = math.inf  # more loaders would have nothing to do
         self.processes: list[LoaderProcess] = []
+        self._has_warned = False
         self._setbacks = 0
         self._since_setback = 0
         self._steps = 0
@@ -109,18 +111,32 @@ class Loaders:
             count = int(min(self.count, self.lanes))
             timeout_s = max(1.0, self.ctx.config.deadline_s / 3)  # before the launcher restarts the run
             for number in range(count):
-                self.processes.append(LoaderProcess(partial(produce, upcoming, number, count), timeout_s))
+                self.processes.append(LoaderProcess(partial(self._produce, upcoming, number, count), timeout_s))
         elif changed := self.state.changed():
+            if isinstance(self.state.sources.get("train"), IterableDataset):
+                self._warn_of_difference(f"training changed {changed[0]} after a loader had read the stream ahead")
             self._set_back(f"Training keeps changing {changed[0]}, so loaders cannot read ahead.")
             return None
 
         # Drop the items of any steps that the worker has skipped.
         for _ in range(AHEAD + 1):
-            found_key, found = self.processes[lane % len(self.processes)].take()
+            found_key, found, grown = self.processes[lane % len(self.processes)].take()
+            if grown:
+                self._warn_of_difference(f"each loader fills its own {grown[0]}, which is safe only for a cache")
             if found_key == key:
                 self._since_setback += 1
                 return found
         return None
+
+    def _produce(self, upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
+        """Yield the items of loader ``number`` of ``count``."""
+        for key, load in upcoming(lambda lane: lane % count == number):
+            yield key, timed(load), self.state.grown()
+
+    def _warn_of_difference(self, why: str) -> None:
+        if self.ctx is not None and not self._has_warned:
+            self.ctx.emit("warning", text=f"The result may differ from that of --loaders 0, because {why}.", once=True)
+        self._has_warned = True
 
     def _set_back(self, why: str, is_reported: bool = False) -> None:
         assert self.ctx is not None
@@ -129,10 +145,10 @@ class Loaders:
         if self._setbacks == MAX_SETBACKS:
             self.count = 0
             self.is_auto = False
-            text = f"Worker {self.ctx.rank} continues without loaders, with the same result. {why}"
+            text = f"Worker {self.ctx.rank} continues without loaders. {why}"
             self.ctx.emit("warning", text=text)
         elif is_reported and self._setbacks == 1:
-            self.ctx.emit("warning", text=f"Worker {self.ctx.rank} restarts its loaders, with the same result. {why}")
+            self.ctx.emit("warning", text=f"Worker {self.ctx.rank} restarts its loaders. {why}")
 
     def step(self) -> None:
         """Mark the start of a step. With ``--loaders auto``, add loaders if the latest steps call for them."""
@@ -177,12 +193,6 @@ class Loaders:
         """End the loader processes. The next ``take`` starts new ones."""
         while self.processes:
             self.processes.pop().close()
-
-
-def produce(upcoming: Upcoming, number: int, count: int) -> Iterator[Any]:
-    """Yield the items of loader ``number`` of ``count``."""
-    for key, load in upcoming(lambda lane: lane % count == number):
-        yield key, timed(load)
 
 
 def timed(load: Callable[[], Any]) -> tuple[Any, float, float]:

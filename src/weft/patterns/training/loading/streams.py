@@ -74,7 +74,8 @@ class StreamReader:
         self.loaders = loaders or Loaders()
         self.uses_state = uses_state
         self.threads = one_thread if is_single_threaded else nullcontext
-        self.state: Any = None  # the stream's state_dict after the latest chunk, even if that ended an epoch
+        self._state: Any = None  # the stream's state_dict after the latest chunk, if it was recorded
+        self._is_loader = False
         self.begin(0)
         self.loaders.lanes = min(OPEN_SHARDS, len(self.cursors))
 
@@ -101,7 +102,7 @@ class StreamReader:
 
     def restore(self, state: Any) -> None:
         """Continue an undivided stream from ``state``. At the start of an epoch, it is from the end of the last one."""
-        self.state = state
+        self._state = state
         if self.cursor.offset:
             self.cursor.state = state
         elif state is not None and self.uses_state:
@@ -110,6 +111,16 @@ class StreamReader:
             with preserve_host_rng():
                 if list(islice(self.dataset, 1)):
                     self.dataset.load_state_dict(state)
+
+    @property
+    def state(self) -> Any:
+        """The state_dict of an undivided stream after the latest chunk, even if that ended an epoch."""
+        if self._state is None and self._open:
+            return self._state_of(self._open[0].stream)
+        return self._state
+
+    def _state_of(self, stream: Any) -> Any:
+        return stream.state_dict() if self.uses_state and has_state_dict(stream) else None
 
     @property
     def cursor(self) -> Cursor:
@@ -126,7 +137,7 @@ class StreamReader:
     def advance(self, chunk: Chunk) -> None:
         cursor = self.cursor
         cursor.offset += len(chunk.examples)
-        cursor.state = self.state = chunk.state
+        cursor.state = self._state = chunk.state
         cursor.used = 0
         if len(chunk.examples) < self.chunk_size:
             self.cursors.remove(cursor)
@@ -144,6 +155,10 @@ class StreamReader:
         return self.epoch, self.cursor.lane, self.cursor.offset
 
     def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Chunk]]]:
+        self._is_loader = True
+        if self.cursor.shard is None and self.cursor.offset:
+            self.cursor.state = self.state
+
         # The worker's iterators may rely on its threads and sockets, and closing them here could disturb the worker.
         self._inherited = self._open
         self._open = {}
@@ -161,10 +176,12 @@ class StreamReader:
             if opened is None or opened.offset != cursor.offset:
                 opened = self._open[cursor.lane] = self._open_at(cursor)
             examples = self._read_seeded(opened, cursor)
-        state = opened.stream.state_dict() if self.uses_state and has_state_dict(opened.stream) else None
 
-        # A shard's state is kept while the next chunk is read, so it must not refer to the stream's own objects.
-        self._latest = Chunk(examples, state if cursor.shard is None else copy.deepcopy(state))
+        # A state_dict may be slow, so it is recorded only if the stream cannot be asked for it at a checkpoint.
+        state = None
+        if cursor.shard is not None or self._is_loader or len(examples) < self.chunk_size:
+            state = copy.deepcopy(self._state_of(opened.stream))
+        self._latest = Chunk(examples, state)
         return self._latest
 
     def _open_at(self, cursor: Cursor) -> OpenStream:
