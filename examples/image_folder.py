@@ -64,7 +64,7 @@ class ImageFolder(weft.Task):
 
     def model(self):
         layers = []
-        for inputs, outputs in [(3, 16), (16, 32), (32, 64)]:
+        for inputs, outputs in [(3, 16), (16, 32), (32, 64), (64, 64)]:
             layers += [nn.Conv2d(inputs, outputs, 3, stride=2, padding=1), nn.GroupNorm(4, outputs), nn.ReLU()]
         return nn.Sequential(*layers, nn.AdaptiveMaxPool2d(1), nn.Flatten(), nn.Linear(64, len(self.classes)))
 
@@ -77,7 +77,7 @@ class ImageFolder(weft.Task):
         return {"accuracy": ((model(images / 255).argmax(1) == labels).sum(), len(labels))}
 
     def optimizer(self, params):
-        return torch.optim.AdamW(params, lr=3e-3)
+        return torch.optim.AdamW(params, lr=1e-3)
 
 
 def write_sample(folder, per_class=400):

@@ -113,7 +113,7 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
         """Return the fingerprints of the first chunks from ``cursor`` on, and the state after the first one."""
         reader = StreamReader(dataset, config.seed, PROBE_EXAMPLES, lambda epoch: [cursor])
         samples = [sample_of(reader.pull())]
-        state = copy.deepcopy(cursor.state)
+        state = copy.deepcopy(reader.state)
         while reader.cursors and cursor.offset < STREAM_CHUNKS * PROBE_EXAMPLES:
             samples.append(sample_of(reader.pull()))
         return samples, state
