@@ -81,15 +81,16 @@ class ImageFolder(weft.Task):
 
 
 def write_sample(folder, per_class=400):
-    """Write noisy pictures of circles, triangles and squares."""
+    """Write noisy pictures of discs, rings and triangles."""
     rng = np.random.default_rng(0)
-    for name, sides in [("circle", 60), ("triangle", 3), ("square", 4)]:
+    for name, sides in [("disc", 60), ("ring", 60), ("triangle", 3)]:
         Path(folder, name).mkdir(parents=True)
         for number in range(per_class):
             image = Image.fromarray(rng.integers(0, 100, (30, 40, 3), np.uint8)).resize((320, 240))
             circle = (*rng.uniform((130, 100), (190, 140)), rng.uniform(45, 70))
             color = tuple(rng.integers(130, 256, 3))
-            ImageDraw.Draw(image).regular_polygon(circle, sides, rotation=rng.uniform(0, 360), fill=color)
+            style = {"outline": color, "width": 15} if name == "ring" else {"fill": color}
+            ImageDraw.Draw(image).regular_polygon(circle, sides, rotation=rng.uniform(0, 360), **style)
             image.save(Path(folder, name, f"{number}.jpg"), quality=90)
 
 
