@@ -151,7 +151,8 @@ def test_an_error_shows_the_traceback_and_the_example(tmp_path):
 @pytest.mark.parametrize(("dataset", "has_loaders"), [("Slow", True), ("Noisy", False)])
 def test_auto_starts_loaders_only_for_slow_data(tmp_path, dataset, has_loaders):
     train(tmp_path, options={"dataset": dataset}, batch=8 if has_loaders else 2)
-    assert bool(counts(tmp_path / "run")) == bool(events_of(tmp_path / "run" / "run", "loaders")) == has_loaders
+    datasets = [event.values["dataset"] for event in events_of(tmp_path / "run" / "run", "loaders")]
+    assert bool(counts(tmp_path / "run")) == ("training" in datasets) == has_loaders
 
 
 @pytest.mark.multiprocess
