@@ -127,6 +127,7 @@ def patch_ddp(
             "of the script."
         )
     rendezvous, link, recorder = connect(process, asked, insecure, "weft.patch_ddp")
+    process.asked = asked
     process.run = DDPRun(process, rendezvous, recorder, link)
     intercept(process)
 

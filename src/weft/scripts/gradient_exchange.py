@@ -22,10 +22,10 @@ from weft.patterns.update import Update
 from weft.scripts.script_model import ScriptModel
 
 
-def gradient_exchange(replica: ScriptModel, facts: Facts, why_not_overlapped: str = "") -> GradientAllReduce:
+def gradient_exchange(replica: ScriptModel, facts: Facts) -> GradientAllReduce:
     """Return the all-reduce for a script's gradients. It overlaps with the backward pass where that is possible."""
     pattern, config, link = cast(AllReduce, replica.ctx.pattern), replica.ctx.config, replica.ctx.link
-    if not (why := pattern.why_not_overlapped(facts, config, link.transport) or why_not_overlapped):
+    if not (why := pattern.why_not_overlapped(facts, config, link.transport)):
         if pattern.compress != NONE:
             return RevertibleAllReduce(replica, pattern.compress)
         return OverlappedAllReduce(replica, link)
@@ -54,6 +54,20 @@ def average(exchange: GradientAllReduce, update: Update) -> Update | None:
     return mean
 
 
+def codec_state(exchange: GradientAllReduce) -> list[dict[str, Any]]:
+    """Return a copy of the codec's state, which is empty without compression."""
+    if isinstance(exchange, RevertibleAllReduce) and exchange.saved:
+        return list(exchange.saved)
+    flat = exchange.flat
+    return copy.deepcopy([flat.state(), flat.own_state()]) if isinstance(flat, CompressedBuffers) else []
+
+
+def restore_codec_state(exchange: GradientAllReduce, state: list[dict[str, Any]]) -> None:
+    cast(CompressedBuffers, exchange.flat).restore(*state)
+    if isinstance(exchange, RevertibleAllReduce):
+        exchange.saved = list(state)
+
+
 class RevertibleAllReduce(OverlappedAllReduce):
     """An overlapped, compressed all-reduce that keeps a copy of the codec's state from before each exchange.
 
@@ -64,7 +78,7 @@ class RevertibleAllReduce(OverlappedAllReduce):
 
     def __init__(self, replica: ScriptModel, compress: str) -> None:
         super().__init__(replica, replica.link, compress)
-        self._saved: list[dict[str, Any]] = []
+        self.saved: list[dict[str, Any]] = []
         self._save()
         replica.before_last_backward = self._watch
 
@@ -73,18 +87,18 @@ class RevertibleAllReduce(OverlappedAllReduce):
         is_unfinished = bool(self.sender.started)
         self.sender.watch()
         if is_unfinished:
-            self.flat.restore(*self._saved)
+            self.flat.restore(*self.saved)
 
     def _save(self) -> None:
-        self._saved.clear()  # frees the previous copy first
-        self._saved += copy.deepcopy([self.flat.state(), self.flat.own_state()])
+        self.saved.clear()  # frees the previous copy first
+        self.saved += codec_state(self)
 
     def gradients_unless(self, overflows: Tensor, update: Update) -> Update | None:
         """Exchange ``overflows`` along with the gradients. If it is nonzero anywhere, revert and return None."""
         self._overflows = overflows
         mean = self.gradients(update)
         if overflows:
-            self.flat.restore(*self._saved)
+            self.flat.restore(*self.saved)
             return None
         self._save()
         return mean

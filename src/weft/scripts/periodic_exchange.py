@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from torch import nn
+
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
@@ -17,7 +19,12 @@ def periodic_exchange(replica: ScriptModel) -> PeriodicAveraging | Mixing:
     return PeriodicAveraging(replica, pattern.every, pattern.outer, compress=pattern.compress)
 
 
+def renormed_weights(model: nn.Module) -> set[int]:
+    """Return the IDs of the weights of embeddings with ``max_norm``, which a forward pass changes."""
+    return {id(each.weight) for each in model.modules() if getattr(each, "max_norm", None)}
+
+
 def checksum_of_trained(replica: ScriptModel) -> float:
-    """Return a checksum of the parameters, except for embeddings with ``max_norm``, which a forward pass changes."""
-    renormed = {id(each.weight) for each in replica.model.modules() if getattr(each, "max_norm", None)}
+    """Return a checksum of the parameters that only training changes."""
+    renormed = renormed_weights(replica.model)
     return checksum_of_samples(p for p in replica.params.values() if id(p) not in renormed)

@@ -41,7 +41,7 @@ class Process:
         handle: The connection to `weft launch`, or None if something else started this process.
         spec: The settings that `weft launch` has passed.
         run: The script's run, once it has one.
-        asked: The settings that the script has passed to ``weft.attach``.
+        asked: The settings that the script has passed to ``weft.attach`` or ``weft.patch_ddp``.
         patches: The wrappers through which Weft observes an unmodified script. ``weft.attach`` removes them.
         on_log: Receives the metrics that the script logs or prints, once it has a run.
     """
@@ -57,6 +57,11 @@ class Process:
         self._replaced: dict[str, str | None] = {}
         self._sending = threading.RLock()
         self._print_error, sys.excepthook = sys.excepthook, self.on_error
+
+    @property
+    def has_deadline(self) -> bool:
+        """Whether the user has set a deadline, which replaces the timeout of the script's process group."""
+        return bool(self.asked.deadline_s or (self.spec is not None and self.spec.request.deadline_s))
 
     @property
     def is_main_thread(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import torch
 
+from weft.codecs.spec import parse
 from weft.config import Config
 from weft.errors import RunFolderError
 from weft.events import Event
@@ -31,6 +32,7 @@ from weft.storage.run_folder import RunFolder
 
 PER_WORKER_EVENTS = ("started", "ticks", "usage", "warning")  # only worker 0 sends the other kinds
 TRACKER_VARIABLES = ("WANDB_", "MLFLOW_", "DATABRICKS_")
+NO_WARMUP = "The codec has no warm-up, because Weft does not know how many steps the script trains."
 
 
 class Recorder:
@@ -84,6 +86,8 @@ class Recorder:
         if spec is None or spec.trial is None:
             if config.workers > 1 and transport:
                 say(f"{describe_pattern(config)}: {config.workers} workers communicate over {transport}.{remark}")
+            if lacks_warmup(config):
+                say(NO_WARMUP)
             say(f"run folder {os.path.relpath(self.folder.path)}")
         if not self.holds_earlier:
             self.begin()
@@ -167,6 +171,14 @@ def changed_options(config: Config) -> dict[str, Any]:
     return {name: value for name, value in vars(asked).items() if value != getattr(plain, name)}
 
 
+def lacks_warmup(config: Config) -> bool:
+    """Return True if a task would warm up the run's codec for a fraction of its steps."""
+    compress = changed_options(config).get("compress")
+    if config.pattern != "allreduce" or compress is None:
+        return False
+    return parse(compress).warmup(0) != parse(compress).warmup(10**6)
+
+
 def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_attached: bool) -> Plan:
     """Build the plan of a script's run. The step count is 0, because only the script knows how long it trains.
 
@@ -174,6 +186,9 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
     """
     pattern = registry.build(config.pattern, config.pattern_options)
     does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
+    notes = ["Times and bytes are measured on worker 0."] * (config.workers > 1 and not is_complete)
+    if lacks_warmup(config):
+        notes.append(NO_WARMUP)
     return Plan(
         task=config.task.name,
         pattern=config.pattern,
@@ -199,6 +214,6 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
         if is_attached
         else "the script's own",
         choices={"link": transport},
-        notes=["Times and bytes are measured on worker 0."] * (config.workers > 1 and not is_complete),
+        notes=notes,
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )

@@ -59,6 +59,7 @@ class Rendezvous:
         elif self.place is not None:
             self.rank, self.world, self.local_rank = self.place.rank, self.place.world, self.place.local_rank
         self.hosts = [list(range(self.world))]
+        self.uses_only_torch = False  # whether Weft may not open its own ports between hosts
         self.address, self.key = "127.0.0.1", ""
         self.step: Callable[[], int] = lambda: 0  # for the report on a hang
 

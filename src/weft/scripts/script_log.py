@@ -28,6 +28,12 @@ from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import say
 from weft.storage.run_folder import PLAN, RESULT, RunFolder
 
+DIVERGED = (
+    "The workers' parameters differ, although DistributedDataParallel should keep them equal. Look for a backward "
+    "pass that bypasses the wrapper, a last backward pass inside no_sync(), or an update that depends on the rank."
+)
+NOT_MEASURED = "unknown, because Weft cannot separate the time of NCCL, or of DDP's own all-reduce, from compute."
+
 
 class Begin(msgspec.Struct, frozen=True, kw_only=True):
     """Worker 0's message that training is about to begin.
@@ -60,6 +66,7 @@ class ScriptLog(RunLog):
         self._main, self._exporters = observer, contextlib.ExitStack()
         self._early: list[Event] | None = []
         self._offset = 0
+        self._checksums: dict[tuple[int, int], float] = {}
         self._started_s = time.monotonic()
 
     @property
@@ -72,10 +79,19 @@ class ScriptLog(RunLog):
             self._begin(msgspec.convert(message["begin"], Begin, strict=False))
         elif "event" in message:
             self.on_event(msgspec.convert(message["event"], Event))
+        elif "checksum" in message:
+            self._compare(*message["checksum"])
+
+    def _compare(self, optimizer: int, step: int, checksum: float) -> None:
+        """Warn once if two workers report different checksums of their parameters."""
+        first = self._checksums.setdefault((optimizer, step), checksum)
+        if not math.isclose(first, checksum, rel_tol=1e-6):
+            self.emit("warning", text=DIVERGED, once=True)
 
     def hold_back(self) -> None:
         """Hold back events until the next ``Begin``, because the script is restarted."""
         self._early = []
+        self._checksums.clear()
 
     def _begin(self, begin: Begin) -> None:
         if self.begin is None or begin.folder != self.begin.folder:
@@ -134,7 +150,9 @@ class ScriptLog(RunLog):
 
     def _result(self, begin: Begin) -> RunResult:
         config, totals, bottleneck = begin.config, self.totals, ""
-        if len(totals.spent) == config.workers and (transport := begin.plan.choices["link"]):
+        if not measures_communication(begin.plan):
+            bottleneck = NOT_MEASURED
+        elif len(totals.spent) == config.workers and (transport := begin.plan.choices["link"]):
             setting = RunSetup(
                 transport=transport,
                 cores=max(1, int(usable_cores())),
@@ -156,6 +174,11 @@ class ScriptLog(RunLog):
             run_dir=str(self.folder.path),
             bottleneck=bottleneck,
         )
+
+
+def measures_communication(plan: Plan) -> bool:
+    """Return False if the workers communicate in the background of a GPU, or without Weft."""
+    return len(plan.members) == 1 or plan.choices["link"] not in ("", "nccl")
 
 
 class Warnings(SilentObserver):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, cast
 
 import msgspec
@@ -73,10 +73,19 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
 class ScriptModel(PeerModel):
     """Wraps a script's model, so that the patterns can exchange its gradients and parameters as they do for a task.
 
-    All workers report the same weight, because their gradients are already scaled by their local batch sizes.
+    All workers report the same weight, because their gradients are already scaled by their local batch sizes. The
+    parameters and buffers named in ``ignored`` are not exchanged.
     """
 
-    def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, emit: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        config: Config,
+        facts: Facts,
+        link: Link,
+        emit: Callable[..., None],
+        ignored: Collection[str] = (),
+    ) -> None:
         ctx = Context(
             task=cast(Any, None),  # exchanges never use the task
             pattern=registry.build(config.pattern, config.pattern_options),
@@ -92,6 +101,8 @@ class ScriptModel(PeerModel):
         )
         super().__init__(ctx)
         self.set_model(model, "the script")
+        self.params = {name: p for name, p in self.params.items() if name not in ignored}
+        self.buffers.static = [each for each in self.buffers.static if each.name not in ignored]
         # Use .data, so that averaging does not bump the version of buffers that autograd saved for another backward.
         self.running = {name: buffer.data for name, buffer in self.running.items()}
         self.buffers.begin()

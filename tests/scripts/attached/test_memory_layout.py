@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.scripts.attached.test_laws import Plain
-from tests.scripts.ddp.test_reducer import both
+from tests.scripts.ddp.test_comm_hooks import both
 from tests.support.layouts import strided_model
 from tests.support.reference import distance
 from tests.support.script_workers import on_workers

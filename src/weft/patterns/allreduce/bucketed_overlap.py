@@ -51,10 +51,15 @@ class BucketSender:
         # nothing early, and finds out how many buckets are safe to send.
         self.first_step: int | None = None
         self.num_early = len(flat.buckets) - 1
-        self.hook_ids = {
-            name: replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name)).id
+        self.hooks = {
+            name: replica.params[name].register_post_accumulate_grad_hook(partial(self._on_gradient, name))
             for name in flat.views
         }
+
+    def remove_hooks(self) -> None:
+        """Stop following autograd. The caller may pass the gradients to ``add`` instead."""
+        for hook in self.hooks.values():
+            hook.remove()
 
     def watch(self) -> None:
         if self.started:  # the previous pass failed, and its buffers may still be in use
@@ -64,11 +69,14 @@ class BucketSender:
         self.missing = [len(names) for names in self.flat.buckets]
 
     def _on_gradient(self, name: str, p: Tensor) -> None:
-        """Copy a gradient that autograd has finished accumulating, and send any buckets that are now complete."""
         if not self.watching or p.grad is None or p.grad.is_sparse:
             return
-        if max(p._post_accumulate_grad_hooks or ()) != self.hook_ids[name]:
-            return  # a later hook may still change the gradient, so it is copied after the backward pass
+        # If a later hook may still change the gradient, it is copied after the backward pass.
+        if max(p._post_accumulate_grad_hooks or ()) == self.hooks[name].id:
+            self.add(name, p.grad.detach())
+
+    def add(self, name: str, gradient: Tensor) -> None:
+        """Copy a finished gradient, and send any buckets that are now complete."""
         number = self.bucket_of[name]
         if number < self.num_sent:
             self.watching = False
@@ -77,7 +85,7 @@ class BucketSender:
                 "happens with reentrant activation checkpointing if the graph changes between steps. Use -o "
                 "overlap=off, or checkpoint with use_reentrant=False."
             )
-        self.flat.views[name].copy_(p.grad.detach())
+        self.flat.views[name].copy_(gradient)
         if name in self.arrived:
             self.num_early = min(self.num_early, number)
             return

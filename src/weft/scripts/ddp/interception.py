@@ -26,11 +26,12 @@ from weft.scripts.metrics import capture_framework_logs
 from weft.scripts.patching import Patches
 from weft.scripts.process import Process, this_process
 
-#: Methods of the wrapper that need torch's own reducer, and what a script does with each.
+#: Methods of the wrapper that conflict with Weft's hook, and what a script does with each.
 OWN_COMMUNICATION = {
     "register_comm_hook": "registers its own communication hook",
     "_register_builtin_comm_hook": "registers its own communication hook",
     "join_hook": "uses DistributedDataParallel.join() for uneven inputs",
+    "_update_process_group": "changes the process group of its wrapper",
 }
 _stores: list[Any] = []  # kept alive until the process exits
 
@@ -113,6 +114,7 @@ class Interception:
         if not self.process.is_main_thread or self.run.in_backward:  # activation checkpointing nests backward passes
             backward(*args, **kwargs)
             return
+        self.run.before_gradients()
         self.run.in_backward = True
         try:
             backward(*args, **kwargs)

@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from weft.comm.link import Link
 from weft.errors import Incompatible, PeerLost
 from weft.patterns.facts import Facts
-from weft.scripts.ddp.reducer import Reducer
+from weft.scripts.ddp.comm_hooks import CommHook
 from weft.scripts.periodic_exchange import checksum_of_trained, periodic_exchange
 
 EVERY_STEP = 10  # consecutive steps with an extra round, after which Weft warns
@@ -42,7 +42,7 @@ class Reason(IntEnum):
     LEAVE = 3  # it exits, or calls something that only some workers call
 
 
-class LocalModel(Reducer):
+class LocalModel(CommHook):
     """A model that each worker trains on its own.
 
     Attributes:
@@ -64,11 +64,14 @@ class LocalModel(Reducer):
         self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
         self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}
-        self.parameters = {id(p) for p in self.replica.params.values()}
         self._untrained = set[float]()  # checksums of the parameters before the first optimizer step
 
-    def reduce(self) -> None:
-        super().reduce()
+    def after_step(self) -> None:
+        super().after_step()
+        self.has_stepped = True
+
+    def after_backward(self) -> None:
+        super().after_backward()
         if self.replica.step or self.differs:
             return
         self._untrained.add(checksum_of_trained(self.replica))
@@ -118,6 +121,7 @@ class AveragingCoordinator:
         self._extra_rounds = (0, 0)  # the step of the latest one, and how many consecutive steps have had one
 
     def before_training(self, model: LocalModel) -> None:
+        model.is_used = True
         self.barrier(Reason.TRAIN, model)
         if model.has_step or model.is_loaded:
             with self._exchanging(model):

@@ -25,9 +25,10 @@ from weft.errors import DeadlineExceeded, Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later, open_model_link
+from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook, reduced_parameters
 from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
-from weft.scripts.ddp.reducer import AllReducer, Reducer
+from weft.scripts.ddp.replica_check import ReplicaCheck, is_checked
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
 from weft.scripts.process import Process
@@ -38,6 +39,7 @@ from weft.scripts.script_model import facts_of, parameters_of
 #: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
 COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
 POINT_TO_POINT = ("send", "recv", "shutdown")
+MAX_UNUSED_STEPS = 2  # a script may step its optimizer before training, to create the optimizer's state
 
 
 def start(process: Process) -> DDPRun:
@@ -48,7 +50,7 @@ class DDPRun:
     """One worker's part in the run of an unmodified script.
 
     Attributes:
-        reducers: The reducers that Weft has put into the script's wrappers, in the order of their creation.
+        hooks: The hooks that Weft has registered with the script's wrappers, in the order of their creation.
         obstacle: What the script does that keeps Weft from taking over a wrapper, or "".
     """
 
@@ -56,10 +58,12 @@ class DDPRun:
         self.process, self.rendezvous, self.recorder, self.link = process, rendezvous, recorder, link
         self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
         self.has_settings = self.world > 1 and describe_pattern(recorder.config) != "allreduce"
-        self.reducers: list[Reducer] = []
+        self.hooks: list[CommHook] = []
+        self.replica_check = ReplicaCheck(process.send)
         self.coordinator: AveragingCoordinator | None = None
         self.clock, self.obstacle = StepClock(), ""
         self.in_backward = self.finished = self._has_gradients = False
+        self._is_zero = False  # whether ZeroRedundancyOptimizer steps a different optimizer on each rank
         self._facts: Facts | None = None  # of the first wrapped model
         self._transport = ""
         self._unmanaged = weakref.WeakKeyDictionary[nn.Module, int]()  # the bytes that torch's reducer sends per step
@@ -87,27 +91,47 @@ class DDPRun:
         self.obstacle = why or self.obstacle
         facts = facts_of(ddp.module, config, self.rendezvous.hosts, checks=self.has_settings and not why)
         self._facts = self._facts or facts
-        if why or self.world == 1 or (ddp.device.type != "cpu" and not self.has_settings):  # NCCL is best left to torch
+        if not (why or self.is_local):
+            self.replica_check.add(ddp)
+        if not self.process.has_deadline and not why:
+            self._use_timeout_of(ddp)
+        is_best_left_to_torch = ddp.device.type != "cpu" or self.rendezvous.uses_only_torch
+        if why or self.world == 1 or (is_best_left_to_torch and not self.has_settings):
             self._unmanaged[ddp] = 0 if why else ring_all_reduce_bytes(facts.trainable_bytes, self.world)
             return
-        self._forget_unused()
+        self._retire_hooks(ddp)
         link = open_model_link(self.rendezvous, config, facts, ddp.device)
-        reducer = (LocalModel if self.is_local else AllReducer)(ddp, facts, link, self.recorder, self._on_gradient)
-        self.reducers.append(reducer)
+        kind = LocalModel if self.is_local else AllReduceHook
+        self.hooks.append(kind(ddp, facts, link, self.recorder, self._on_reduced))
         self._transport = link.transport
+        self.process.send({"has_hook": True})
         self._watch_links()
 
-    def _forget_unused(self) -> None:
-        """Close the reducers of wrappers that the script has dropped. Workers may notice that at different times."""
-        if self.link is None and (self.reducers or self.is_local):
+    def _use_timeout_of(self, ddp: DistributedDataParallel) -> None:
+        with contextlib.suppress(AttributeError, RuntimeError):  # a custom backend may have no options
+            timeout = ddp.process_group._get_backend(ddp.device).options._timeout
+            self.rendezvous.deadline_s = timeout.total_seconds()
+            self.process.send({"deadline_s": timeout.total_seconds()})
+
+    def _retire_hooks(self, ddp: DistributedDataParallel) -> None:
+        """Remove the hooks whose parameters ``ddp`` takes over, and those of wrappers that the script has dropped.
+
+        Workers may notice a dropped wrapper at different times.
+        """
+        if self.link is None and (self.hooks or self.is_local):
             self.link = self.rendezvous.link(torch.device("cpu"))
-        if self.reducers:
-            assert self.link is not None
-            dropped = all_gather_object(self.link, [each.wrapper() is None for each in self.reducers])
-            for reducer, *flags in list(zip(self.reducers, *dropped, strict=True)):
-                if any(flags):
-                    reducer.close()
-                    self.reducers.remove(reducer)
+        if not self.hooks:
+            return
+        assert self.link is not None
+        taken = {id(p) for p in reduced_parameters(ddp)}
+        own = [each.wrapper() is None or not taken.isdisjoint(each.parameters) for each in self.hooks]
+        for hook, *flags in list(zip(self.hooks, *all_gather_object(self.link, own), strict=True)):
+            if any(flags):
+                hook.remove()
+                self.hooks.remove(hook)
+
+    def _hook_of(self, ddp: DistributedDataParallel) -> CommHook | None:
+        return next((each for each in self.hooks if each.wrapper() is ddp), None)
 
     def _watch_links(self) -> None:
         if self.is_local and self.coordinator is None:
@@ -122,17 +146,17 @@ class DDPRun:
                     call = self._before_collective if is_collective else lambda *_, **__: self._barrier(Reason.LEAVE)
                     self.process.patches.before(dist.ProcessGroup, name, call)
         if self.coordinator is not None:
-            self.coordinator.models = [each for each in self.reducers if isinstance(each, LocalModel)]
-        self.clock.watch([each.link for each in self.reducers], self.link)
+            self.coordinator.models = [each for each in self.hooks if isinstance(each, LocalModel)]
+        self.clock.watch([each.link for each in self.hooks], self.link)
 
     def release(self, ddp: DistributedDataParallel, why: str) -> None:
-        """Give a wrapper back to torch, because the script does something that needs torch's reducer."""
+        """Give a wrapper back to torch, because the script does something that conflicts with Weft's hook."""
         self.obstacle = why
-        if isinstance(reducer := vars(ddp).get("reducer"), Reducer):
+        if (hook := self._hook_of(ddp)) is not None:
             self._barrier(Reason.LEAVE)
-            reducer.restore(ddp)
-            self.reducers.remove(reducer)
-            self._transport = self._transport if self.reducers else ""
+            hook.remove()
+            self.hooks.remove(hook)
+            self._transport = self._transport if self.hooks else ""
             self._watch_links()
         self._unmanaged[ddp] = 0
 
@@ -140,25 +164,30 @@ class DDPRun:
 
     def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
         self.clock.before_forward(inputs)
-        if isinstance(reducer := vars(ddp).get("reducer"), LocalModel):
+        self.before_gradients()
+        if isinstance(hook := self._hook_of(ddp), LocalModel):
             assert self.coordinator is not None
-            self.coordinator.before_training(reducer)
+            self.coordinator.before_training(hook)
         elif ddp in self._unmanaged:
             self.clock.report.bytes_sent += self._unmanaged[ddp] * ddp.require_backward_grad_sync
-        elif not isinstance(reducer, Reducer) and ddp.training:
-            self.obstacle = "trains a wrapper that was copied, or created before Weft was set up"
+        elif hook is None and ddp.training:
+            self.obstacle = "trains a wrapper that was copied, replaced by another, or created before Weft was set up"
 
-    def _on_gradient(self) -> None:
+    def before_gradients(self) -> None:
+        for hook in self.hooks:
+            hook.before_gradients()
+
+    def _on_reduced(self) -> None:
         if not self.in_backward:  # the script has kept its own reference to torch.autograd.backward
             Variable._execution_engine.queue_callback(self.after_backward)
 
     def after_backward(self) -> None:
-        for reducer in self.reducers:
-            if reducer.is_due:
-                reducer.reduce()
+        for hook in self.hooks:
+            if hook.is_due:
+                hook.after_backward()
                 if self.coordinator is not None:
                     self.coordinator.is_open = True
-                hidden = reducer.replica.report  # an overlapped exchange subtracts the time that backward has hidden
+                hidden = hook.replica.report  # an overlapped exchange subtracts the time that backward has hidden
                 for name in ("exchange_s", "wait_s", "hidden_s"):
                     setattr(self.clock.report, name, getattr(self.clock.report, name) + getattr(hidden, name))
         self._has_gradients = True
@@ -174,8 +203,7 @@ class DDPRun:
             return
         if self._may_attach_later():
             return
-        if self.coordinator is not None:
-            self._mark_stepped(optimizer, self.coordinator.models)
+        self._mark_stepped(optimizer)
         if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
             return
         self._has_gradients, report = False, self.clock.end_step()
@@ -183,7 +211,7 @@ class DDPRun:
         if not self.recorder.has_plan:
             facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)
             self.recorder.prepared(facts, report.examples, self._transport, start="unknown")
-            if self.reducers:
+            if self.hooks:
                 reuse_memory_between_steps(facts.device, self.recorder.config.pattern)
         self.recorder.add(self.recorder.step + 1, report)
 
@@ -194,12 +222,17 @@ class DDPRun:
         own = (frame for frame in self._callers() if is_script_file(frame.f_code.co_filename))
         return any({"weft", "attach"} & frame.f_globals.keys() for frame in own)
 
-    def _mark_stepped(self, optimizer: Optimizer, models: list[LocalModel]) -> None:
-        stepped = {id(p) for p in parameters_of(optimizer)}
-        for model in models:
-            model.has_stepped |= not stepped.isdisjoint(model.parameters)
-        if any(hasattr(each.f_locals.get("self"), "consolidate_state_dict") for each in self._callers()):
+    def _mark_stepped(self, optimizer: Optimizer) -> None:
+        for hook in self.hooks:
+            if any(id(p) in hook.parameters for p in parameters_of(optimizer)):
+                hook.after_step()
+            if self.has_settings and hook.steps > MAX_UNUSED_STEPS and not hook.is_used:
+                self.obstacle = "trains its model without calling the DistributedDataParallel wrapper"
+        self._is_zero |= any(hasattr(each.f_locals.get("self"), "consolidate_state_dict") for each in self._callers())
+        if self._is_zero and self.is_local:
             self.obstacle = "uses ZeroRedundancyOptimizer, which needs the same gradients on all workers"
+        if self.world > 1 and not (self._is_zero or self.obstacle):
+            self.replica_check.after_step(optimizer)
 
     def _callers(self) -> list[Any]:
         """Return the frames above the first optimizer step, and nothing in later steps."""
@@ -222,8 +255,8 @@ class DDPRun:
             if not dist.is_initialized():
                 effect = "each worker trains on its own. On CPUs, Accelerate and Trainer need cpu=True or use_cpu=True"
             self.recorder.warn(f"The script {why}, so {effect}.")
-        for reducer in self.reducers if steps & (steps - 1) == 0 or steps % 64 == 0 else ():
-            if name := reducer.replica.thawed():
+        for hook in self.hooks if is_checked(steps) else ():
+            if name := hook.replica.thawed():
                 self.recorder.warn(
                     f"Parameter {name!r} was unfrozen after the model was wrapped. As under torchrun, it is not "
                     "synchronized. Wrap the model first, and then freeze the parameter."
@@ -274,8 +307,8 @@ class DDPRun:
             self.finished = True
             self._remove_probe()
             self.process.patches.undo()
-            for reducer in self.reducers:
-                reducer.close()
+            for hook in self.hooks:
+                hook.close()
             if self.link is not None:
                 self.link.close()
             self.recorder.close(error)
@@ -304,13 +337,12 @@ def parameters_as_module(optimizer: Optimizer) -> nn.Module:
 
 
 def why_not_adopted(ddp: DistributedDataParallel, world: int) -> str:
-    """Return what the script does with a new wrapper that needs torch's own reducer, or ""."""
+    """Return what the script does with a new wrapper that conflicts with Weft's hook, or ""."""
     obstacles = {
         "wraps a model for only some of its ranks": ddp.process_group.size() != world,
         "registers its own communication hook": getattr(ddp, "_comm_hooks", ()),
-        "excludes parameters from DistributedDataParallel": any(
-            p.requires_grad and name in ddp.parameters_to_ignore for name, p in ddp.module.named_parameters()
-        ),
+        "delays the all-reduce of all parameters": ddp._delay_all_reduce_all_params,
+        "skips the all-reduce of unused parameters": getattr(ddp, "skip_all_reduce_unused_params", False),
         "spreads a model over several devices": ddp.is_multi_device_module or hasattr(ddp, "device_mesh"),
         f"trains on {ddp.device.type} devices": ddp.device.type not in ("cpu", "cuda"),
         "compiles DistributedDataParallel's reducer": ddp._use_python_reducer,

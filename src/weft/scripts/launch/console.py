@@ -15,7 +15,7 @@ from weft.plan import Plan
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 from weft.report.summary import Summary
 from weft.scripts.metrics import main_metric
-from weft.scripts.script_log import Warnings
+from weft.scripts.script_log import Warnings, measures_communication
 from weft.scripts.spec import say
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
@@ -92,7 +92,10 @@ class ScriptConsole(Warnings):
         return " · ".join([self.plan.pattern, *parts, self._shares(), self._sent()])
 
     def _shares(self) -> str:
-        return " ".join(f"{name} {format_share(x)}" for name, x in self.summary.total.shares.items() if x >= 0.005)
+        assert self.plan is not None
+        names = {} if measures_communication(self.plan) else {"compute": "compute and communication"}
+        shares = self.summary.total.shares.items()
+        return " ".join(f"{names.get(name, name)} {format_share(x)}" for name, x in shares if x >= 0.005)
 
     def _sent(self) -> str:
         each = max(member.bytes_per_step for member in self.summary.members.values())

@@ -113,6 +113,8 @@ class ScriptAttempt:
                 self.monitor.record_exit(Exited(rank, code=1, error=error), "worker")
             case Message(_, {"is_over": _}):
                 self.monitor.kill("the trial has used up its budget")
+            case Message(_, {"deadline_s": deadline_s}):
+                self.monitor.deadline_s = deadline_s
             case Message(_, data):
                 self.log.on_message(data)
                 self.notes |= data

@@ -5,7 +5,7 @@ from tests.support.ddp_scripts import source
 from tests.support.reference import distance
 from tests.support.script_workers import from_source, on_workers, warnings_in
 
-from weft.errors import Incompatible
+from weft.errors import DeadlineExceeded, Incompatible
 from weft.events import read_events
 
 pytestmark = pytest.mark.multiprocess
@@ -55,6 +55,18 @@ CASES = {
         (critic(fake) - 1).square().mean().backward()
         """,
     },
+    "two backward passes": {
+        "forward": "self.b(self.a(x).tanh()), self.c(x)",
+        "backward": "for output in model(batch(step)): output.square().mean().backward()",
+    },
+    "ignored parameter": {
+        "build": "DDP._set_params_and_buffers_to_ignore_for_model(net, ['c.weight'])",
+    },
+    "transposed and complex parameters": {
+        "build": "net.a.weight.data = net.a.weight.data.T.contiguous().T; net.z = nn.Parameter(torch.ones(2) + 1j)",
+        "forward": "self.b(self.a(x).tanh()) + (self.c(x) * self.z).abs()",
+        "result": "{name: p.abs() for name, p in net.state_dict().items()}",
+    },
     "wrapped again": {"after": "if step == 2: model = DDP(net)"},
     "own reference to backward": {
         "backward": "torch.autograd.backward.__wrapped__(model(batch(step)).square().mean())"
@@ -92,6 +104,72 @@ def test_a_sparsifier_at_full_rate_changes_nothing(tmp_path):
         tmp_path, "allreduce compress=topk:1.0", build=build, optimizer="SGD(net.parameters(), 1e-4)"
     )
     assert distance(found[0], expected[0]) < 1e-7  # the codec sends float32
+
+
+LARGE = "net.a, net.b = nn.Linear(3, 4000), nn.Linear(4000, 2)"
+UPDATES = {
+    "optimizer": "optimizer.step()",
+    "by hand": "for p in net.parameters(): p.data -= 1e-4 * p.grad",
+}
+
+
+@pytest.mark.parametrize(
+    ("options", "update", "set_to_none"),
+    [("", "optimizer", True), ("overlap=on", "optimizer", False), ("", "by hand", True)],
+)
+def test_discarded_gradients_leave_no_trace_in_the_codec(tmp_path, options, update, set_to_none):
+    def train(name, **lines):
+        same = {"build": LARGE, "optimizer": "SGD(net.parameters(), 1e-4)", "step": UPDATES[update]}
+        script = from_source(source(**same | lines))
+        return on_workers(script, tmp_path / name, 2, f"allreduce compress=topk:0.05 {options}")[0]
+
+    expected = train("plain")
+    discards = f"model(batch(-step)).sum().backward(); optimizer.zero_grad({set_to_none})"
+    assert distance(train("discards", zero=discards), expected) == 0
+    if update == "by hand":  # the error feedback is kept, as it is with an optimizer
+        assert distance(train("optimizer", step=UPDATES["optimizer"]), expected) < 1e-12
+    else:
+        assert "no warm-up" in (tmp_path / "plain" / "run" / "plan.json").read_text()
+
+
+@pytest.mark.parametrize("pattern", ["localsgd every=2", "allreduce compress=int8"])
+def test_a_pattern_without_effect_is_an_error(tmp_path, pattern):
+    script = source(backward="net(batch(step)).square().mean().backward()")
+    with pytest.raises(Incompatible, match="without calling the DistributedDataParallel wrapper"):
+        on_workers(from_source(script), tmp_path, 2, pattern)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        {"wrap": "DDP(net, broadcast_buffers=False)"},
+        {"wrap": "DDP._set_params_and_buffers_to_ignore_for_model(net, ['own', 'c.bias']) or DDP(net)"},
+    ],
+    ids=["broadcast_buffers", "ignored"],
+)
+def test_local_sgd_keeps_what_the_script_excludes_from_ddp(tmp_path, lines):
+    script = source(**lines, build="net.register_buffer('own', torch.zeros(1))", after="net.own += rank")
+    first, second = on_workers(from_source(script), tmp_path, 2, "localsgd every=2")
+    assert (first["own"].item(), second["own"].item()) == (0, 7)
+    assert first["a.weight"].equal(second["a.weight"])
+    assert first["c.bias"].equal(second["c.bias"]) == ("broadcast_buffers" in lines["wrap"])
+
+
+def test_an_error_of_the_exchange_keeps_its_type_and_follows_the_timeout_of_the_group(tmp_path):
+    script = source(
+        wrap="DDP(net, process_group=dist.new_group(timeout=__import__('datetime').timedelta(seconds=5)))",
+        build="this_process().spec = __import__('msgspec').structs.replace(this_process().spec, request=this_process().asked)",
+        after="if (rank, step) == (1, 3): dist.barrier(); break",
+        backward="""
+        try:
+            model(batch(step)).sum().backward()
+        except Exception:
+            dist.barrier()
+            raise
+        """,
+    )
+    with pytest.raises(DeadlineExceeded, match="5 s"):
+        on_workers(from_source(script), tmp_path, 2)
 
 
 OBSTACLES = {

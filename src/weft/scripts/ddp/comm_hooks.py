@@ -1,0 +1,212 @@
+"""The communication hooks through which Weft's exchanges plug into a ``DistributedDataParallel`` wrapper.
+
+torch's reducer stays in charge. It decides when gradients are ready, passes them to the hook in buckets, and copies
+the buckets back into ``grad`` after the backward pass.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from weft.codecs.spec import NONE
+from weft.comm.link import Link
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
+from weft.patterns.facts import Facts
+from weft.patterns.training.collected_gradients import dense
+from weft.patterns.update import Dense
+from weft.scripts.gradient_exchange import average, codec_state, gradient_exchange, restore_codec_state
+from weft.scripts.periodic_exchange import checksum_of_trained
+from weft.scripts.recorder import Recorder
+from weft.scripts.script_model import ScriptModel
+
+
+def reduced_parameters(ddp: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters that a new wrapper synchronizes."""
+    parameters: list[Tensor] = ddp._build_params_for_reducer()[0]
+    return parameters
+
+
+class CommHook:
+    """The base class of the hooks. It leaves the gradients unchanged.
+
+    Args:
+        on_reduced: Called in the backward pass, after the last bucket.
+
+    Attributes:
+        is_due: Whether the last bucket has arrived in the current backward pass.
+        is_used: Whether the pattern has taken part in any step.
+        steps: The number of optimizer steps on the model's parameters.
+    """
+
+    averages_buffers = True
+
+    def __init__(
+        self, ddp: DistributedDataParallel, facts: Facts, link: Link, recorder: Recorder, on_reduced: Callable[[], None]
+    ) -> None:
+        self.wrapper = weakref.ref(ddp)
+        self.link = link
+        self.on_reduced = on_reduced
+        self.is_due = self.is_used = False
+        self.steps = 0
+        self.parameters = {id(p) for p in reduced_parameters(ddp)}
+        self._syncs_buffers = ddp.forward_sync_buffers
+
+        ignored = {n for n, p in ddp.module.named_parameters() if p.requires_grad and id(p) not in self.parameters}
+        averaged = ddp.named_module_buffers if self.averages_buffers and self._syncs_buffers else {}
+        ignored |= {name for name, _ in ddp.module.named_buffers() if name not in averaged}
+        params = [each for each in facts.params if each.name not in ignored]
+        buffers = [each for each in facts.buffers if each.name not in ignored]
+        facts = msgspec.structs.replace(facts, params=params, buffers=buffers)
+        self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
+        self.start(ddp, facts)
+        # Unlike the wrapper's method, this keeps the hook out of the wrapper's pickles and logs.
+        dist._register_comm_hook(ddp.reducer, self, type(self).on_bucket)
+
+    def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
+        """Create the exchange."""
+        raise NotImplementedError
+
+    def on_bucket(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        if bucket.is_last():
+            self.is_due = True
+            self.on_reduced()
+        result = Future[Tensor]()
+        result.set_result(bucket.buffer())
+        return result
+
+    def before_gradients(self) -> None:
+        """Called before each forward pass with gradients and each backward pass, of any model."""
+
+    def after_backward(self) -> None:
+        self.is_due = False
+
+    def after_step(self) -> None:
+        """Called after an optimizer has updated any of the model's parameters."""
+        self.steps += 1
+
+    def close(self) -> None:
+        self.link.close()
+
+    def remove(self) -> None:
+        """Close the hook, and give the wrapper a new reducer, because torch cannot unregister a hook."""
+        self.close()
+        if (ddp := self.wrapper()) is None:
+            return
+        ddp.reducer._remove_autograd_hooks()
+        parameters, is_sparse = ddp._build_params_for_reducer()
+        names = ddp._build_debug_param_to_name_mapping(parameters)
+        ddp.forward_sync_buffers = self._syncs_buffers
+        ddp._ddp_init_helper(parameters, is_sparse, names, ddp.static_graph)
+        ddp._has_rebuilt_buckets = False
+        if ddp.static_graph:
+            ddp.static_graph = False
+            ddp._set_static_graph()
+
+
+class AllReduceHook(CommHook):
+    """Averages the gradients. The wrapper still broadcasts the buffers itself.
+
+    The reducer reads a bucket only after the backward pass. Each bucket is therefore returned at once, and all are
+    overwritten with the mean when the last one arrives.
+
+    A codec's state is committed at the optimizer step. If the script discards the gradients instead, as a GAN does
+    with those that the generator's loss leaves in the critic, the state is reverted.
+    """
+
+    averages_buffers = False
+
+    def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
+        self.group = ddp.process_group
+        self.exchange = gradient_exchange(self.replica, facts)
+        self.sender = self.exchange.sender if isinstance(self.exchange, OverlappedAllReduce) else None
+        if self.sender is not None:
+            self.sender.remove_hooks()
+        self._names = {id(p): name for name, p in self.replica.params.items()}
+        self._views: dict[int, tuple[int, dict[str, Tensor]]] = {}  # by bucket, with the address of its buffer
+        self._gradients: dict[str, Tensor] = {}
+        self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
+        self._commit()
+
+    def on_bucket(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        with torch.no_grad():
+            if bucket.index() == 0:
+                self._gradients = {}
+                if self.replica.before_last_backward is not None:
+                    self.replica.before_last_backward()
+            is_sparse = bucket.buffer().is_sparse
+            gradients = {} if is_sparse else self._views_of(bucket)
+            self._gradients |= gradients
+            if self.sender is not None:
+                for name, gradient in gradients.items():
+                    self.sender.add(name, gradient)
+            if bucket.is_last():
+                self._average()
+        result = super().on_bucket(bucket)
+        return allreduce_hook(self.group, bucket) if is_sparse else result
+
+    def _views_of(self, bucket: dist.GradBucket) -> dict[str, Tensor]:
+        address = bucket.buffer().data_ptr()
+        if self._views.get(bucket.index(), (None,))[0] != address:  # the reducer rebuilds its buckets after one step
+            pairs = zip(bucket.parameters(), bucket.gradients(), strict=True)
+            self._views[bucket.index()] = address, {self._names[id(p)]: laid_out_like(p, view) for p, view in pairs}
+        return self._views[bucket.index()][1]
+
+    def _average(self) -> None:
+        replica = self.replica
+        own = replica.no_gradients()
+        own.entries.update({n: Dense(g) for n, g in self._gradients.items() if replica.params[n].grad is not None})
+        mean = average(self.exchange, own)
+        self.is_used = True
+        if mean is None:
+            return
+        replica.step += 1
+        if mean.entries:
+            sources = [dense(entry) for entry in mean.entries.values()]
+            torch._foreach_copy_([self._gradients[name] for name in mean.entries], sources)
+        if self._is_uncommitted and not self.steps:
+            self._checksum = checksum_of_trained(replica)
+
+    @property
+    def _is_uncommitted(self) -> bool:
+        return self.exchange.compress != NONE and self.replica.step != self._committed_step
+
+    def _commit(self) -> None:
+        self._committed_step = self.replica.step
+        self._committed: list[dict[str, Any]] = []  # frees the previous copy first
+        self._committed = codec_state(self.exchange)
+
+    def before_gradients(self) -> None:
+        if not self._is_uncommitted:
+            return
+        if not self.steps and checksum_of_trained(self.replica) != self._checksum:  # the script updates them by hand
+            self._commit()
+        elif not any(p.grad is not None and (p.grad.is_sparse or p.grad.any()) for p in self.replica.params.values()):
+            restore_codec_state(self.exchange, self._committed)
+            self.replica.step = self._committed_step
+
+    def after_step(self) -> None:
+        super().after_step()
+        if self._is_uncommitted:
+            self._commit()
+
+    def close(self) -> None:
+        self.exchange.close()
+        super().close()
+
+
+def laid_out_like(parameter: Tensor, view: Tensor) -> Tensor:
+    """Return a bucket's ``view`` with the strides in which the reducer has stored the parameter's gradient."""
+    if parameter.is_complex() and not view.is_complex():
+        view = torch.view_as_complex(view.view(-1, 2))
+    is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+    return view.as_strided(parameter.shape, parameter.stride()) if is_dense else view.view(parameter.shape)
