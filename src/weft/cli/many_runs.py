@@ -15,7 +15,6 @@ from weft.cli.arguments import (
     PatternOption,
     PatternSettings,
     ScriptArguments,
-    TaskArgument,
     TaskSettings,
     Verbose,
     data_option,
@@ -256,9 +255,12 @@ def tune(
 
 @takes_settings(CHAOS_SETTINGS, unset={"workers": "2"})
 def chaos(
-    task: TaskArgument,
+    task: Annotated[
+        str, typer.Argument(help="A task, as for `weft run`, or a script, as for `weft launch --recover`.")
+    ],
     t: TaskSettings,
     o: PatternSettings,
+    args: ScriptArguments = None,
     pattern: PatternOption = "allreduce",
     faults: Annotated[
         str, typer.Option(metavar="KINDS", help="The kinds of faults: kill, freeze, hang, reset, corrupt, host.")
@@ -274,7 +276,7 @@ def chaos(
     verbose: Verbose = False,
     **settings: Any,
 ) -> None:
-    """Test a task's recovery from injected faults.
+    """Test a task's or a script's recovery from injected faults.
 
     Compares the run with an undisturbed twin. Exits with status 3 if the pattern's guarantee was broken, and with
     status 1 if no fault landed.
@@ -295,6 +297,7 @@ def chaos(
             pattern,
             faults=faults,
             count=count,
+            args=script_arguments(args),
             task_options=parse_assignments(t, "task"),
             pattern_options=parse_assignments(o, "pattern"),
             run_dir=run_dir,

@@ -12,23 +12,17 @@ from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
 
-TORCHRUN_OPTIONS = ("--nnodes", "--node-rank", "--master-", "--rdzv-", "--local-addr")
+WORKERS_PER_NODE = ("--nproc-per-node", "--nproc_per_node")
 
 
 class LaunchCommand(TyperCommand):
-    """A command that explains why an option of `weft run` does not apply to scripts."""
+    """A command that also takes torchrun's options, and explains why those of `weft run` do not apply to scripts."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, self._with_default_steps(args))
+            return super().parse_args(ctx, self._rewrite_options(args))
         except UsageError as error:
             flag = getattr(error, "option_name", "")
-            if flag.replace("_", "-").startswith(TORCHRUN_OPTIONS):
-                raise Incompatible(
-                    f"{flag} is an option of torchrun. `weft launch` finds a free port itself, and starts the workers "
-                    "of all hosts through ssh, as in --hosts a:4,b:4. To keep torchrun, call weft.patch_ddp() in the "
-                    "script."
-                ) from None
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
                 raise Incompatible(
                     f"{flag} applies only to tasks started with `weft run`, because a script has its own training "
@@ -36,17 +30,33 @@ class LaunchCommand(TyperCommand):
                 ) from None
             raise
 
-    def _with_default_steps(self, args: list[str]) -> list[str]:
-        """Return ``args`` with the default step count added to any ``--check-equivalence`` that has no value.
+    def _rewrite_options(self, args: list[str]) -> list[str]:
+        """Wrap each of torchrun's options in ``--torchrun=``. Weft's own names win over torchrun's abbreviations.
 
         Arguments after the script's name belong to the script, and are left unchanged.
         """
-        takes_value = {flag for each in self.params if not getattr(each, "is_flag", True) for flag in each.opts}
-        args, place = list(args), 0
-        while place < len(args) and args[place].startswith("-") and args[place] != "--":
-            args[place] = with_default_steps(args, place)
-            place += 1 + (args[place] in takes_value)
-        return args
+        from weft.scripts.launch.torchrun_options import find_option
+
+        own = {flag: not getattr(each, "is_flag", True) for each in self.params for flag in each.opts} | {
+            "--help": False
+        }
+        options: list[str] = []
+        rest = list(args)
+        while rest and rest[0].startswith("-") and rest[0] not in ("-", "--"):
+            word = with_default_steps(rest, 0)
+            del rest[0]
+            flag, equals, value = word.partition("=") if word.startswith("--") else (word[:2], word[2:3], word[2:])
+            found = (flag, own[flag]) if flag in own else find_option(flag)
+            if found is None or (equals and not found[1]) or (found[1] and not (equals or rest)):
+                return [*options, word, *rest]  # the parser reports this
+            flag, takes_value = found
+            if takes_value and not equals:
+                value = rest.pop(0)
+            if flag in own and not (flag in WORKERS_PER_NODE and not value.isdecimal()):
+                options += [flag, value] if takes_value else [flag]
+            else:
+                options.append(f"--torchrun={flag}={value}" if takes_value else f"--torchrun={flag}")
+        return [*options, *rest]
 
 
 def launch(
@@ -66,14 +76,22 @@ def launch(
         bool, typer.Option("--insecure", help="Allow the unencrypted traffic of Gloo and NCCL between hosts.")
     ] = False,
     restarts: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--restarts",
             "--max-restarts",
             "--max_restarts",
-            help="Start the script again after a failure, up to this many times. It must load its own checkpoint.",
+            help="Restart after a failure, up to this many times. Without --recover, the script must resume itself.",
         ),
-    ] = 0,
+    ] = None,
+    recover: Annotated[
+        bool,
+        typer.Option("--recover", help="Save a Trainer or Lightning script, and resume it after a fault or a stop."),
+    ] = False,
+    save_every: Annotated[
+        int | None, typer.Option(min=1, help="Steps between the checkpoints of --recover. [default: by their cost]")
+    ] = None,
+    torchrun: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
     standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
     pattern: Annotated[
         str | None,
@@ -86,7 +104,7 @@ def launch(
         str | None,
         typer.Option(
             metavar="PATH",
-            help="The run folder, from which run.load() resumes. [default: a new folder in runs/]",
+            help="The run folder, from which run.load() and --recover resume. [default: a new folder in runs/]",
         ),
     ] = None,
     track: Annotated[str | None, typer.Option(metavar="NAMES", help=SETTINGS["track"].help)] = None,
@@ -116,11 +134,12 @@ def launch(
 ) -> None:
     """Run a training script on several workers, in place of torchrun.
 
-    The script uses DistributedDataParallel, directly or through a framework, or calls weft.attach(). See
-    docs/scripts.md.
+    The script uses DistributedDataParallel, directly or through a framework, or calls weft.attach(). All options
+    of torchrun and their PET_ variables work too. See docs/scripts.md.
     """
     from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
     from weft.scripts.launch import launcher
+    from weft.scripts.launch.torchrun_options import has_torchrun_variables
     from weft.scripts.spec import ScriptRequest, ScriptSpec
     from weft.settings.options import parse_assignments
 
@@ -141,6 +160,19 @@ def launch(
         insecure=insecure,
         env=parse_env(env, hosts),
         restarts=restarts,
+        recovers=recover,
+        save_every=save_every or 0,
         metrics=metric,
     )
-    launcher.launch(spec, format_hosts(slots), check_equivalence, tolerance)
+    if not (torchrun or has_torchrun_variables()):
+        launcher.launch(spec, format_hosts(slots), check_equivalence, tolerance)
+        return
+    if hosts or check_equivalence or tolerance is not None:
+        raise Incompatible(
+            f"{'--hosts' if hosts else '--check-equivalence'} cannot be combined with torchrun's options or PET_ "
+            "variables, under which torch starts the workers. Remove one or the other."
+        )
+    from weft.scripts.launch.elastic import launch_node
+
+    shared = [f"--nproc-per-node={workers}"] * (workers is not None) + ["--standalone"] * standalone
+    launch_node(spec, [*shared, *(torchrun or ())])

@@ -60,6 +60,11 @@ class Interrupts:
                     raw.write = partial(write_to_terminal, raw)
         return self
 
+    def catch(self, number: int) -> None:
+        """Also catch the signal ``number``, until the end of the ``with`` block."""
+        if self._before:
+            self._before[number] = signal.signal(number, self._on_signal)
+
     def __exit__(self, *exc: object) -> None:
         if not self.lasting:
             for number, handler in self._before.items():

@@ -38,11 +38,14 @@ _decode = msgspec.msgpack.Decoder(LastCall).decode
 
 
 class CallBoard:
-    """Shared memory in which each process records its latest communication call. Create it before forking."""
+    """Shared memory in which each process records its latest communication call.
 
-    def __init__(self, members: Sequence[int]) -> None:
+    Create it before forking, or back it with a file through ``descriptor``.
+    """
+
+    def __init__(self, members: Sequence[int], descriptor: int = -1) -> None:
         self.members = tuple(members)
-        self._memory = mmap.mmap(-1, PAGE * max(1, len(members)))
+        self._memory = mmap.mmap(descriptor, PAGE * max(1, len(members)))
 
     def write(self, member: int, call: LastCall) -> None:
         data = _encode(call)

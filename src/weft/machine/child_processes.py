@@ -42,10 +42,15 @@ def survive_sigterm() -> None:
     Slurm and systemd signal every process of a job, but the workers must stay alive long enough to save a checkpoint.
     Programs started through ``subprocess`` keep the default behavior, because exec resets signal handlers.
     """
+    handle_stop_signals(lambda *_: None)
+    shield_children()
+
+
+def shield_children() -> None:
+    """Make the ``multiprocessing`` children that this process starts from now on ignore the stop signals."""
     from multiprocessing.popen_fork import Popen
     from multiprocessing.process import BaseProcess
 
-    handle_stop_signals(lambda *_: None)
     start = BaseProcess.start
 
     def start_with_sigterm_blocked(self: BaseProcess) -> None:

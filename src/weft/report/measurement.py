@@ -88,6 +88,12 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     def bytes_to(self, goal: Goal) -> float:
         return self._until(goal, "bytes")
 
+    def seconds_to_settle(self, goal: Goal) -> float:
+        """Return the time of the last evaluation that missed ``goal`` again after reaching it, or 0 if none did."""
+        reached_s = self.seconds_to(goal)
+        later = (each for each in self.evaluations if each.seconds > reached_s and goal.metric in each.metrics)
+        return max((each.seconds for each in later if not goal.is_reached(each.metrics[goal.metric])), default=0.0)
+
     def _until(self, goal: Goal, of: Literal["seconds", "examples", "bytes"]) -> float:
         before: Evaluation | None = None
         for each in self.evaluations:

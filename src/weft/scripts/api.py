@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-from weft.errors import ConfigError, WeftError, to_wire
+from weft.errors import ConfigError, Incompatible, WeftError, to_wire
 from weft.job.references import name_pattern
 from weft.patterns.base import Pattern
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
@@ -59,6 +59,11 @@ def attach(
     """
     asked = request_of(pattern, pattern_options, run_dir, track, deadline_s, keep)
     process = this_process()
+    if process.spec is not None and process.spec.recovers:
+        raise Incompatible(
+            "--recover does not apply to a script that calls weft.attach(), which saves with run.save(). Launch it "
+            "with --restarts instead."
+        )
     if isinstance(run := process.run, AttachedRun):
         if not run.finished and asked in (ScriptRequest(), process.asked):
             return run

@@ -21,7 +21,9 @@ from weft.scripts.spec import ScriptRequest, ScriptSpec, say
 from weft.utils.tracebacks import is_own
 
 if TYPE_CHECKING:
-    from weft.clusters.forked_process import ForkedProcessHandle
+    from weft.clusters.base import MemberSpec
+    from weft.clusters.torchrun_env import TorchrunEnv
+    from weft.comm.flight_recorder import LastCall
 
 #: Errors of torch.distributed that are only the effect of another rank's failure.
 SECONDARY = {
@@ -34,11 +36,19 @@ class Run(Protocol):
     def finish(self, error: BaseException | None = None) -> None: ...
 
 
+class Handle(Protocol):
+    spec: MemberSpec
+
+    def send(self, message: dict[str, Any]) -> None: ...
+    def record_call(self, call: LastCall) -> None: ...
+
+
 class Process:
     """One process of a script.
 
     Attributes:
         handle: The connection to `weft launch`, or None if something else started this process.
+        place: This process's place in the job, if `weft launch` has started it through torch's elastic agent.
         spec: The settings that `weft launch` has passed.
         run: The script's run, once it has one.
         asked: The settings that the script has passed to ``weft.attach`` or ``weft.patch_ddp``.
@@ -47,7 +57,8 @@ class Process:
     """
 
     def __init__(self) -> None:
-        self.handle: ForkedProcessHandle | None = None
+        self.handle: Handle | None = None
+        self.place: TorchrunEnv | None = None
         self.spec: ScriptSpec | None = None
         self.run: Run | None = None
         self.patches = Patches()

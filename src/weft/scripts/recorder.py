@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import torch
 
-from weft.codecs.spec import parse
+from weft.codecs.spec import is_compressed, parse
 from weft.config import Config
 from weft.errors import RunFolderError
 from weft.events import Event
@@ -20,6 +20,7 @@ from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.context import StepReport
 from weft.patterns.facts import Facts
+from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
@@ -44,6 +45,7 @@ class Recorder:
         #: True if the folder has checkpoints that the script has not loaded.
         self.holds_earlier = self.rank == 0 and bool(checkpoint.list_checkpoints(folder.checkpoints))
         self.has_plan = False
+        self.from_step: int | None = None  # where an unmodified script resumes, if Weft knows that
         self._process, self._send, self._at_end = process, process.send, contextlib.ExitStack()
         self._log: ScriptLog | None = None
         self._begin: Begin | None = None  # kept until training starts
@@ -75,6 +77,12 @@ class Recorder:
         self.emit("started", pid=os.getpid())
         if self.rank:
             return
+        if (
+            transport
+            and "compress" in changed_options(self.config)
+            and not any(p.trainable and is_compressed(p.shape) for p in facts.params)
+        ):
+            self.warn(f"{describe_pattern(self.config)}: {TOO_SMALL}.")
         self.config = config = msgspec.structs.replace(self.config, batch=batch, threads=torch.get_num_threads())
         self._begin = Begin(
             folder=str(self.folder.path),
@@ -82,6 +90,7 @@ class Recorder:
             plan=plan_of(config, facts, transport, is_complete=spec is not None, is_attached=start != "unknown"),
             trackers={name: value for name, value in os.environ.items() if name.startswith(TRACKER_VARIABLES)},
             start="checkpoint" if self.holds_earlier else start,
+            from_step=self.from_step,
         )
         if spec is None or spec.trial is None:
             if config.workers > 1 and transport:
@@ -174,9 +183,7 @@ def changed_options(config: Config) -> dict[str, Any]:
 def lacks_warmup(config: Config) -> bool:
     """Return True if a task would warm up the run's codec for a fraction of its steps."""
     compress = changed_options(config).get("compress")
-    if config.pattern != "allreduce" or compress is None:
-        return False
-    return parse(compress).warmup(0) != parse(compress).warmup(10**6)
+    return config.pattern == "allreduce" and compress is not None and bool(parse(compress).arguments.get("warmup"))
 
 
 def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_attached: bool) -> Plan:

@@ -8,12 +8,13 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 
 from weft.clusters import under_torchrun
 from weft.clusters.base import LinkSpec
+from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.launchers import torchrun_variables
 from weft.clusters.links import open_link
 from weft.clusters.torchrun_env import TorchrunEnv
@@ -21,9 +22,10 @@ from weft.comm.flight_recorder import recorder
 from weft.comm.hierarchical import Store
 from weft.comm.link import Link, SoloLink, timeout_error
 from weft.comm.shm import supported
-from weft.comm.torch_distributed import connect_store
+from weft.comm.torch_distributed import connect_store, prefixed_store
 from weft.errors import ConfigError
 from weft.scripts.process import Process
+from weft.scripts.spec import ScriptSpec
 
 POLL_S = 0.01
 _links = itertools.count()
@@ -51,7 +53,9 @@ class Rendezvous:
 
     def __init__(self, process: Process) -> None:
         self.process, handle, spec = process, process.handle, process.spec
-        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if handle is None and under_torchrun() else None
+        self.place = process.place
+        if handle is None and under_torchrun():
+            self.place = TorchrunEnv.read(torchrun_variables(os.environ))
         self.rank, self.world, self.local_rank = 0, 1, 0
         if handle is not None and spec is not None:
             self.rank, self.world = handle.spec.member, spec.workers
@@ -60,6 +64,7 @@ class Rendezvous:
             self.rank, self.world, self.local_rank = self.place.rank, self.place.world, self.place.local_rank
         self.hosts = [list(range(self.world))]
         self.uses_only_torch = False  # whether Weft may not open its own ports between hosts
+        self._torch_store: Any = None
         self.address, self.key = "127.0.0.1", ""
         self.step: Callable[[], int] = lambda: 0  # for the report on a hang
 
@@ -67,8 +72,11 @@ class Rendezvous:
         """Find the other workers. ``call`` names the function that the script has called, for error messages."""
         self.deadline_s, place, handle, spec = deadline_s, self.place, self.process.handle, self.process.spec
         self.insecure = insecure or (spec is not None and spec.insecure)
+        if spec is not None and place is not None:
+            self._connect_nodes(spec, place)
+            return
         if handle is not None and spec is not None:
-            shared, link = handle.rendezvous()
+            shared, link = cast(ForkedProcessHandle, handle).rendezvous()
             self._store: Store = shared
             shared.deadline_s, self.address, self.key = deadline_s, link.host, link.key
             self.hosts = [[rank] for rank in range(self.world)] if spec.is_virtual_network else spec.hosts
@@ -85,6 +93,20 @@ class Rendezvous:
         self._store = Prefixed(store, self._name_attempt(store, place.group, call))
         by_host = itertools.groupby(range(self.world), key=lambda rank: self._store.get(f"host/{rank}"))
         self.hosts = [list(ranks) for _, ranks in by_host]
+
+    def _connect_nodes(self, spec: ScriptSpec, place: TorchrunEnv) -> None:
+        """Connect under torch's elastic agent. The script's own traffic is as exposed as Weft's, so this is allowed."""
+        self.hosts = spec.hosts
+        self.insecure = True
+        self.uses_only_torch = len(spec.hosts) > 1
+        if self.world == 1:
+            return
+        if place.master_addr not in ("127.0.0.1", "localhost"):
+            self.address = place.address(os.environ)
+        serve = self.rank == 0 and not place.agent_store
+        self._store = self._torch_store = connect_store(
+            place.master_addr, place.master_port, prefix=f"weft/{spec.attempt}", deadline_s=self.deadline_s, serve=serve
+        )
 
     def _name_attempt(self, store: Any, host: int, call: str) -> str:
         """Agree on a unique key prefix for this attempt, because torchrun's store may keep keys across restarts.
@@ -127,7 +149,10 @@ class Rendezvous:
             hosts=tuple(map(tuple, self.hosts)),
             key=self.key,
         )
-        link = open_link(spec, self.rank, Prefixed(self._store, str(number)))
+        shared = None
+        if self._torch_store is not None and spec.transport in ("gloo", "nccl"):
+            shared = prefixed_store(str(number), self._torch_store)
+        link = open_link(spec, self.rank, Prefixed(self._store, str(number)), shared)
         if self.process.spec is not None and self.process.spec.bytes_per_s:
             link.pace(self.process.spec.bytes_per_s)
         if self.process.handle is not None:
@@ -141,6 +166,8 @@ class Rendezvous:
                     "NCCL's traffic between hosts is not encrypted. If you trust the network, add --insecure."
                 )
             return "nccl"
+        if self.uses_only_torch:
+            return "gloo"
         if messages or supported() is not None or len(self.hosts) == self.world:
             return "tcp"
         return "shm" if len(self.hosts) == 1 else "hierarchical"

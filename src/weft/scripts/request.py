@@ -121,6 +121,13 @@ def check_options(pattern: Pattern) -> None:
             )
 
 
+def has_settings(config: Config) -> bool:
+    """Return True if several workers train with something other than plain ``allreduce``."""
+    return config.workers > 1 and registry.build(config.pattern, config.pattern_options) != registry.build(
+        "allreduce", {}
+    )
+
+
 def open_folder(run_dir: str | None, config: Config) -> RunFolder:
     """Create the run folder, or open it if it already holds an earlier run of a script."""
     name = f"{config.task.name}-{config.pattern}-{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"

@@ -42,6 +42,7 @@ class Begin(msgspec.Struct, frozen=True, kw_only=True):
         folder: The run folder, which the script may have chosen.
         trackers: The trackers' environment variables, which the script may have set.
         start: Where the script begins: "over" at step 0, at a "checkpoint" that it will name, or "unknown".
+        from_step: The step at which an unmodified script resumes under ``--recover``.
     """
 
     folder: str
@@ -49,6 +50,7 @@ class Begin(msgspec.Struct, frozen=True, kw_only=True):
     plan: Plan
     trackers: dict[str, str]
     start: str
+    from_step: int | None = None
 
 
 class ScriptLog(RunLog):
@@ -102,13 +104,15 @@ class ScriptLog(RunLog):
         folder.write_config(begin.config)
         folder.write(PLAN, begin.plan)
         self.observer.on_plan(begin.plan)
-        # Weft cannot tell where an unmodified script resumes, so its steps continue the count.
+        # Without --recover, Weft cannot tell where an unmodified script resumes, so its steps continue the count.
         ticks = (e.step for e in read_recent_events(folder.events) if e.kind in ("ticks", "totals"))
-        self._offset = self.totals.step = max(ticks, default=0) if begin.start == "unknown" else 0
+        reached = max(ticks, default=0) if begin.start == "unknown" else 0
+        self._offset = self.totals.step = reached if begin.from_step is None else begin.from_step
         self.emit("plan", text=f"{begin.plan.task} x {begin.plan.pattern}", is_attached=begin.start != "unknown")
         if is_again and begin.start != "checkpoint":
             reason = "the script had saved nothing" if begin.start == "over" else "the script was started again"
-            self.emit("restarted", attempt=1, from_step=self._offset, lost_steps=0, reason=reason)
+            lost_steps = max(0, reached - self._offset)
+            self.emit("restarted", attempt=1, from_step=self._offset, lost_steps=lost_steps, reason=reason)
         for event in early:
             self.on_event(msgspec.structs.replace(event, time=time.time()))
 

@@ -68,6 +68,10 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     Attributes:
         command: The script, or the name of a module, and its arguments.
         threads: The compute threads of each worker, or None to divide the cores between a host's workers.
+        restarts: The limit on restarts, or None to restart only with ``recovers``, after infrastructure faults.
+        recovers: Whether Weft saves and resumes the script's framework.
+        save_every: The steps between those saves, or 0 to choose the interval by their cost.
+        parameters_file: Where worker 0 then saves the trained parameters, for `weft chaos`.
         metrics: The values of ``--metric``.
         environment: Extra environment variables.
         env: The names of the variables that ``--env`` forwards to other hosts.
@@ -84,7 +88,10 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     workers: int = 1
     threads: int | None = None
     insecure: bool = False
-    restarts: int = 0
+    restarts: int | None = None
+    recovers: bool = False
+    save_every: int = 0
+    parameters_file: str = ""
     metrics: list[str] = []
     environment: dict[str, str] = {}
     env: list[str] | None = None
@@ -99,6 +106,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     folder: str = ""  # the run folder, which the launcher has created and locked
     hosts: list[list[int]] = []  # the ranks on each host
     restart: int = 0
+    attempt: str = ""  # a name for this start of the workers, if torch's elastic agent starts them
 
     def with_workers(self, workers: int) -> ScriptSpec:
         """Return a copy for that many workers, with their number in place of ``{workers}`` in the arguments."""
@@ -119,6 +127,12 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def target(self) -> str:
         """The script in the form of a task's target, which is how agents copy it to other hosts."""
         return f"{self.command[0] if self.is_module else os.path.abspath(self.command[0])}:"
+
+
+NEEDS_A_FRAMEWORK = (
+    "--recover needs a script that trains with Hugging Face's Trainer or with Lightning. For your own loop, call "
+    "weft.attach(), run.save() and run.load(), and launch it with --restarts instead. See docs/attach.md."
+)
 
 
 def say(text: str) -> None:

@@ -8,6 +8,7 @@ import runpy
 import sys
 import types
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -20,7 +21,7 @@ from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
 from weft.scripts.metrics import capture_output, parse_metric
 from weft.scripts.patching import when_imported
-from weft.scripts.process import this_process
+from weft.scripts.process import Process, this_process
 from weft.scripts.spec import ScriptSpec
 
 
@@ -35,27 +36,38 @@ def main(handle: ForkedProcessHandle) -> None:
         listener = listen_on_free_port(link.host if is_allowed else "127.0.0.1")
         store.set("master", "{} {}".format(*listener.getsockname()))
     address, port = store.get("master").decode().split()
-    os.environ.update(spec.environment | thread_variables(spec, rank))
+    ranks_here = next(ranks for ranks in spec.hosts if rank in ranks)
+    os.environ.update(spec.environment | thread_variables(spec.threads, len(ranks_here)))
     variables = torchrun_variables(spec, rank, address, port)
     if "GLOO_SOCKET_IFNAME" not in os.environ or spec.is_virtual_network:
         variables["GLOO_SOCKET_IFNAME"] = interface_of(link.host) or "lo"
     process.set_variables(variables)
-
-    def on_torch(torch: types.ModuleType) -> None:
-        from weft.scripts.ddp.interception import intercept, prepare_process_groups
-
-        prepare_process_groups(listener, spec.request.deadline_s, is_allowed)
-        intercept(process)
-
-    when_imported("torch", on_torch)
-    if rank == 0:
-        capture_output([parse_metric(text) for text in spec.metrics], process.log)
+    follow_script(process, listener, is_allowed)
     if spec.trial is not None:
         watch_files(FileGuard(Path(spec.trial.journal)))
     command = Mirror(spec.outputs).enter(spec.command) if spec.outputs else spec.command
     target = handle.spec.payload["config"]["task"]["target"]
     copy = target.removesuffix(":") if target != handle.spec.payload["target"] else ""
     run_as_main(command, spec.is_module, copy, is_mirrored=bool(spec.outputs))
+
+
+def follow_script(process: Process, listener: Any, is_allowed: bool) -> None:
+    """Watch the script's output, and its calls of torch once it imports that. See ``prepare_process_groups``."""
+    spec = process.spec
+    assert spec is not None
+    assert process.handle is not None
+
+    def on_torch(torch: types.ModuleType) -> None:
+        from weft.scripts.ddp.interception import intercept, prepare_process_groups, separate_attempts
+
+        if spec.attempt:
+            separate_attempts(spec.attempt)
+        prepare_process_groups(listener, spec.request.deadline_s, is_allowed)
+        intercept(process)
+
+    when_imported("torch", on_torch)
+    if process.handle.spec.member == 0:
+        capture_output([parse_metric(text) for text in spec.metrics], process.log)
 
 
 def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> dict[str, str]:
@@ -72,17 +84,17 @@ def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> 
         "MASTER_PORT": port,
         "TORCHELASTIC_RUN_ID": Path(spec.folder).name,
         "TORCHELASTIC_RESTART_COUNT": spec.restart,
-        "TORCHELASTIC_MAX_RESTARTS": spec.restarts,
+        "TORCHELASTIC_MAX_RESTARTS": spec.restarts or 0,
         "TORCHELASTIC_USE_AGENT_STORE": False,
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     return {name: str(value) for name, value in values.items()}
 
 
-def thread_variables(spec: ScriptSpec, rank: int) -> dict[str, str]:
-    if spec.threads:
-        return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(spec.threads))
-    share = max(1, int(usable_cores()) // next(len(ranks) for ranks in spec.hosts if rank in ranks))
+def thread_variables(threads: int | None, workers_here: int) -> dict[str, str]:
+    if threads:
+        return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+    share = max(1, int(usable_cores()) // workers_here)
     return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(share))}
 
 

@@ -85,7 +85,7 @@ def test_torchrun_starts_it_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "status", "said"),
     [
-        pytest.param("print()", 2, "did not prepare a model", marks=pytest.mark.smoke),
+        pytest.param("print()", 0, "did not prepare a model", marks=pytest.mark.smoke),
         (
             "import os, time\nos.abort() if os.environ['RANK'] == '1' else time.sleep(600)",
             1,

@@ -90,16 +90,16 @@ def test_a_script_restarts_only_when_asked(tmp_path):
     assert "Completed all" in write_report(tmp_path / "asked" / "run").read_text()
 
 
-@pytest.mark.ci
-def test_sigterm_is_forwarded_to_every_worker(tmp_path):
+@pytest.mark.parametrize("name", [pytest.param("SIGTERM", marks=pytest.mark.ci), "SIGHUP", "SIGQUIT"])
+def test_signals_are_forwarded_to_every_worker(tmp_path, name):
     (tmp_path / "train.py").write_text(
         "import os, signal, sys, time\nrank = os.environ['RANK']\n"
-        "signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.5), open(f'saved-{rank}', 'w'), sys.exit()))\n"
+        f"signal.signal(signal.{name}, lambda *_: (time.sleep(0.5), open('saved-' + rank, 'w'), sys.exit()))\n"
         "open(f'up-{rank}', 'w')\nwhile not os.path.exists('up-1'): time.sleep(0.01)\nprint('up')\ntime.sleep(600)"
     )
     with subprocess.Popen([*LAUNCH, "--restarts", "2", "train.py"], cwd=tmp_path, stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout.readline() == b"up\n"
-        launcher.send_signal(signal.SIGTERM)
+        launcher.send_signal(getattr(signal, name))
         assert launcher.wait(100) == 130
     assert sorted(path.name for path in tmp_path.glob("saved-*")) == ["saved-0", "saved-1"]
 
@@ -111,6 +111,12 @@ def test_a_hang_names_the_rank_and_its_line(tmp_path, then):
     page = (tmp_path / "run" / "hang.txt").read_text()
     assert f"Worker 1 is at {tmp_path}/train.py:14" in page
     assert "time.sleep(600)" in done.stderr
+
+
+def test_ranks_that_drift_apart_are_reported(tmp_path):
+    assert "warning" not in launch(tmp_path, "pass").stderr
+    done = launch(tmp_path, "model.module.bias.data += rank")
+    assert (done.returncode, done.stderr.count("parameters differ")) == (0, 1), done.stderr
 
 
 def test_a_terminal_gets_a_status_line_and_its_scrolling_region_back(tmp_path):
@@ -144,7 +150,13 @@ def test_hosts(tmp_path):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ("--nnodes 2", "--hosts a:4,b:4"),
+        ("--nnodes 2 --hosts a,b", "cannot be combined"),
+        ("--nnodes x", "torchrun rejects"),
+        ("--rdzv 1", "ambiguous"),
+        ("--no-python -p gossip", "cannot apply its own"),
+        ("--save-every 3", "Add that"),
+        ("--recover", "weft.attach()"),
+        ("-w 2 -p gossip", "no effect"),
         ("--insecure", "Add --hosts"),
         ("--restarts -1", "0 or more"),
         ("--metric loss", "Add =REGEX"),

@@ -328,8 +328,13 @@ def connect_store(
             f"Cannot connect to the rendezvous store at {host}:{port} within {deadline_s:g} s ({first}). Check that "
             "the process that hosts it is running and reachable."
         ) from error
-    prefixed: Store = dist.PrefixStore(prefix, store)
-    return prefixed
+    return prefixed_store(prefix, store)
+
+
+def prefixed_store(prefix: str, store: Store) -> Store:
+    from torch._C._distributed_c10d import PrefixStore
+
+    return PrefixStore(prefix, store)
 
 
 class _Slot(NamedTuple):

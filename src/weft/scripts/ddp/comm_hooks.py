@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 import torch
-import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import GradBucket, _register_comm_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
@@ -70,13 +70,13 @@ class CommHook:
         self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
         self.start(ddp, facts)
         # Unlike the wrapper's method, this keeps the hook out of the wrapper's pickles and logs.
-        dist._register_comm_hook(ddp.reducer, self, type(self).on_bucket)
+        _register_comm_hook(ddp.reducer, self, type(self).on_bucket)
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
         """Create the exchange."""
         raise NotImplementedError
 
-    def on_bucket(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         if bucket.is_last():
             self.is_due = True
             self.on_reduced()
@@ -137,7 +137,7 @@ class AllReduceHook(CommHook):
         self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
         self._commit()
 
-    def on_bucket(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         with torch.no_grad():
             if bucket.index() == 0:
                 self._gradients = {}
@@ -154,7 +154,7 @@ class AllReduceHook(CommHook):
         result = super().on_bucket(bucket)
         return allreduce_hook(self.group, bucket) if is_sparse else result
 
-    def _views_of(self, bucket: dist.GradBucket) -> dict[str, Tensor]:
+    def _views_of(self, bucket: GradBucket) -> dict[str, Tensor]:
         address = bucket.buffer().data_ptr()
         if self._views.get(bucket.index(), (None,))[0] != address:  # the reducer rebuilds its buckets after one step
             pairs = zip(bucket.parameters(), bucket.gradients(), strict=True)

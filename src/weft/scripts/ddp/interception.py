@@ -5,6 +5,7 @@ This module is imported as soon as the script has imported torch. The rest of We
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -14,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch._C._distributed_c10d import TCPStore
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -23,7 +24,7 @@ from torch.utils.data import dataloader
 from weft.clusters.base import resolve
 from weft.errors import Incompatible
 from weft.scripts.metrics import capture_framework_logs
-from weft.scripts.patching import Patches
+from weft.scripts.patching import Patches, when_imported
 from weft.scripts.process import Process, this_process
 
 #: Methods of the wrapper that conflict with Weft's hook, and what a script does with each.
@@ -32,6 +33,12 @@ OWN_COMMUNICATION = {
     "_register_builtin_comm_hook": "registers its own communication hook",
     "join_hook": "uses DistributedDataParallel.join() for uneven inputs",
     "_update_process_group": "changes the process group of its wrapper",
+}
+#: For --recover: the method that trains in each framework's module, and the module of Weft that wraps it.
+TRAINERS = {
+    "transformers.trainer": ("Trainer.train", "trainer"),
+    "lightning.pytorch.trainer.trainer": ("Trainer.fit", "lightning"),
+    "pytorch_lightning.trainer.trainer": ("Trainer.fit", "lightning"),
 }
 _stores: list[Any] = []  # kept alive until the process exits
 
@@ -60,6 +67,15 @@ def prepare_process_groups(listener: Any, deadline_s: float | None, is_allowed: 
 
     for module in (dist, dist.distributed_c10d):
         Patches().around(module, "init_process_group", init_process_group)
+
+
+def separate_attempts(attempt: str) -> None:
+    """Prefix the keys of the script's store. torch's agent keeps its store, with the addresses of the dead workers."""
+
+    def create_store(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return PrefixStore(f"script/{attempt}", original(*args, **kwargs))
+
+    Patches().around(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", create_store)
 
 
 def eager(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -97,6 +113,12 @@ class Interception:
             patches.before(nn.Module, name, partial(self._before_use, name))
         register_optimizer_step_post_hook(eager(self._after_step))
         capture_framework_logs(patches, self.process.log)
+        if self.process.spec is not None and self.process.spec.recovers:
+            for module, (method, adapter) in TRAINERS.items():
+                when_imported(module, partial(patches.around, path=method, wrapper=partial(self._train, adapter)))
+
+    def _train(self, adapter: str, /, *args: Any, **kwargs: Any) -> Any:
+        return resolve(f"weft.scripts.ddp.recovery.{adapter}:train")(self.run.start_recovery(), *args, **kwargs)
 
     def _wrap(self, construct: Callable[..., None], ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         self.run.before_wrapping()

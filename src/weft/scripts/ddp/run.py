@@ -28,13 +28,16 @@ from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook, reduced_parameters
 from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
+from weft.scripts.ddp.recovery.checkpoints import Recovery
 from weft.scripts.ddp.replica_check import ReplicaCheck, is_checked
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder, describe_pattern
 from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.request import has_settings
 from weft.scripts.script_model import facts_of, parameters_of
+from weft.scripts.spec import NEEDS_A_FRAMEWORK
 
 #: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
 COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
@@ -57,7 +60,8 @@ class DDPRun:
     def __init__(self, process: Process, rendezvous: Rendezvous, recorder: Recorder, link: Link | None = None) -> None:
         self.process, self.rendezvous, self.recorder, self.link = process, rendezvous, recorder, link
         self.world, self.is_local = rendezvous.world, recorder.config.pattern != "allreduce"
-        self.has_settings = self.world > 1 and describe_pattern(recorder.config) != "allreduce"
+        self.has_settings = has_settings(recorder.config)
+        self.recovery: Recovery | None = None
         self.hooks: list[CommHook] = []
         self.replica_check = ReplicaCheck(process.send)
         self.coordinator: AveragingCoordinator | None = None
@@ -241,6 +245,8 @@ class DDPRun:
     def _check(self, optimizer: Optimizer) -> None:
         """Raise an error or warn if Weft has no part in the communication of this step."""
         steps, why = self.recorder.step + 1, self.obstacle
+        if self.process.spec is not None and self.process.spec.recovers and self.recovery is None:
+            raise Incompatible(NEEDS_A_FRAMEWORK)
         if self._facts is not None:
             self.recorder.check_may_train()
         elif steps == 1:
@@ -263,6 +269,20 @@ class DDPRun:
                 )
 
     # -- evaluating and saving
+
+    def start_recovery(self) -> Recovery:
+        if self.recovery is None:
+            self.link = self.link or self.rendezvous.link(torch.device("cpu"))
+            self.clock.watch([each.link for each in self.hooks], self.link)
+            self.recovery = Recovery(self.process, self.recorder, self._agree)
+        return self.recovery
+
+    def _agree(self, *values: float) -> list[float]:
+        assert self.link is not None
+        self._barrier(Reason.COLLECTIVE)
+        highest = torch.tensor(values, dtype=torch.float64, device="cpu")
+        self.link.all_reduce([highest], op="max")
+        return highest.tolist()
 
     def before_use(self, module: nn.Module, method: str) -> None:
         """Called before the script calls ``eval``, or reads or replaces the weights of any module."""

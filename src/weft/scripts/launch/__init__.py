@@ -1,1 +1,1 @@
-"""The launcher's side of `weft launch`. It does not import torch."""
+"""The launcher's side of `weft launch`. It imports torch only for torchrun's options."""

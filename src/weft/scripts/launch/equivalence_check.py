@@ -56,7 +56,9 @@ def run_trial(spec: ScriptSpec, settings: TrialSettings, interrupts: Interrupts)
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
     journal.mkdir()
     plain = ScriptRequest(pattern="allreduce", run_dir=str(folder.path), deadline_s=spec.request.deadline_s)
-    spec = msgspec.structs.replace(spec, request=plain, restarts=0, environment=ENVIRONMENT, trial=settings)
+    spec = msgspec.structs.replace(
+        spec, request=plain, restarts=0, recovers=False, environment=ENVIRONMENT, trial=settings
+    )
     sinks = OutputSinks(Warnings(), lambda printed: write(2, printed.data), own_streams())  # stdout is for the real run
     try:
         with open_session(spec, runs_trials=True, shares_stdin=True) as session:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import signal
+import zlib
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from weft.clusters import under_torchrun
 from weft.clusters.interrupts import Interrupts
+from weft.clusters.launchers import JOB_ID, MARK, batch_job
 from weft.config import Config
 from weft.errors import ConfigError, Incompatible, reject_urls
 from weft.job import validation
@@ -19,16 +23,17 @@ from weft.scripts.launch.console import ScriptConsole, own_streams
 from weft.scripts.launch.equivalence_check import check_equivalence
 from weft.scripts.launch.supervisor import OutputSinks, open_session, supervise_script
 from weft.scripts.metrics import parse_metric
-from weft.scripts.request import PATTERN, make_config, open_folder, request_from_environment
-from weft.scripts.spec import ScriptSpec, say
+from weft.scripts.request import PATTERN, has_settings, make_config, open_folder, request_from_environment
+from weft.scripts.script_log import ScriptLog
+from weft.scripts.spec import NEEDS_A_FRAMEWORK, ScriptSpec, say
 
 
 def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
     """Validate everything that can be checked without running the script, and return the run's config."""
-    if under_torchrun():
+    if MARK in os.environ:
         raise ConfigError(
-            "Weft starts the script's workers itself, but another launcher has started this process. Pass the script "
-            "to torchrun or srun directly, add a call to weft.patch_ddp() or weft.attach(), and select its pattern "
+            "Weft starts the script's workers itself, but torchrun has started this process. Pass the script "
+            "to torchrun directly, add a call to weft.patch_ddp() or weft.attach(), and select its pattern "
             f'with an environment variable, such as {PATTERN}="localsgd every=10".'
         )
     reject_urls(script=spec.command[0])
@@ -39,11 +44,31 @@ def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
         )
     if spec.insecure and not (hosts or spec.is_virtual_network):
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
+    if spec.save_every and not spec.recovers:
+        raise Incompatible("--save-every sets the interval of the checkpoints of --recover. Add that, or remove it.")
     for text in spec.metrics:
         parse_metric(text)
     config = make_config(spec.request, spec.command, spec.workers)
     validation.check(msgspec.structs.replace(config, restarts=spec.restarts, threads=spec.threads or 1))
     check_trackers(config)
+    return config
+
+
+def with_environment(spec: ScriptSpec) -> ScriptSpec:
+    """Add the environment's settings. Under ``--recover``, a batch job gets a folder that survives a requeue."""
+    request = spec.request.merged(request_from_environment(os.environ), "the environment")
+    job = os.environ.get(JOB_ID) or batch_job(os.environ)
+    if spec.recovers and job and request.run_dir is None:
+        # One job may launch several commands.
+        name = f"{Path(spec.command[0]).stem}-{job}-{zlib.crc32(repr(spec.command).encode()):08x}"
+        request = msgspec.structs.replace(request, run_dir=str(Path("runs", re.sub(r"[^\w.-]", "_", name))))
+    return msgspec.structs.replace(spec, request=request)
+
+
+def check_launch(spec: ScriptSpec, hosts: str = "") -> Config:
+    config = check_script(spec, hosts)
+    if plain := [text for text in spec.metrics if parse_metric(text).regex is None]:
+        raise ConfigError(f"--metric {plain[0]} has no effect, because logged metrics are always recorded. Add =REGEX.")
     return config
 
 
@@ -53,15 +78,14 @@ def launch(spec: ScriptSpec, hosts: str = "", checked_steps: int = 0, tolerance:
     Args:
         checked_steps: The number of steps to compare with a single process before training, or 0 to skip the check.
     """
-    request = spec.request.merged(request_from_environment(os.environ), "the environment")
-    config = check_script(spec := msgspec.structs.replace(spec, request=request), hosts)
+    spec = with_environment(spec)
+    config = check_launch(spec, hosts)
     validation.check(msgspec.structs.replace(config, check_equivalence=checked_steps, tolerance=tolerance))
     if checked_steps and spec.workers == 1:
         raise Incompatible("--check-equivalence compares several workers with a single process. Add --workers 2.")
-    if plain := [text for text in spec.metrics if parse_metric(text).regex is None]:
-        raise ConfigError(f"--metric {plain[0]} has no effect, because logged metrics are always recorded. Add =REGEX.")
-    folder = open_folder(request.run_dir, config)
+    folder = open_folder(spec.request.run_dir, config)
     with folder.locked(), Interrupts() as interrupts, contextlib.ExitStack() as at_end:
+        interrupts.catch(signal.SIGQUIT)  # torchrun forwards it too
         at_end.callback(folder.remove_if_unused)
         resumes = bool(list_checkpoints(folder.checkpoints))
         if checked_steps and resumes:
@@ -72,13 +96,24 @@ def launch(spec: ScriptSpec, hosts: str = "", checked_steps: int = 0, tolerance:
         with open_session(spec, hosts, runs_trials=False, shares_stdin=True) as session, ScriptConsole() as console:
             sinks = OutputSinks(console, console.show, own_streams())
             log, notes = supervise_script(spec, folder, session, sinks, interrupts)
-    if log.result is not None:
-        console.show_result(log.result)
+    report_end(spec, console, log, notes)
     if "prepared" in notes and spec.workers > 1 and not (checked_steps or resumes):
         say("This launch was not checked against a single process. To check it, add --check-equivalence.")
-    if not {"prepared", "has_process_group"} & notes.keys() and not {"-h", "--help"} & {*spec.command}:
-        if spec.workers > 1 or log.begin is None:
-            raise ConfigError(not_distributed(spec))
+
+
+def report_end(spec: ScriptSpec, console: ScriptConsole, log: ScriptLog, notes: dict[str, Any]) -> None:
+    """Show the result of a script that has exited normally. Raise ConfigError if a setting has had no effect."""
+    if log.result is not None:
+        console.show_result(log.result)
+    if {"-h", "--help"} & {*spec.command}:
+        return
+    if spec.recovers and "recovers" not in notes:
+        raise ConfigError(NEEDS_A_FRAMEWORK)
+    if not {"prepared", "has_hook"} & notes.keys():
+        if has_settings(make_config(spec.request, spec.command, spec.workers)):
+            raise ConfigError(f"The pattern and the codec have had no effect. {not_distributed(spec)}")
+        if "has_process_group" not in notes and log.begin is None:
+            say(f"warning: {not_distributed(spec)}")
     for metric in map(parse_metric, spec.metrics):
         if metric.name not in log.logged:
             say(f"warning: No line that worker 0 printed after training began matches --metric {metric.name}.")

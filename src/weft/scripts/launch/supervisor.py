@@ -8,7 +8,7 @@ import itertools
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ from weft.config import Config, TaskRef
 from weft.driver.supervision.failures import FailedAttempt, failed_attempt, log_failure
 from weft.errors import CommError, Interrupted, MemberFailed, Mismatch, WeftError, from_wire
 from weft.report.exporters import Observer, SilentObserver
-from weft.resilience.failure_policy import decide
+from weft.resilience.failure_policy import Failure, decide
 from weft.scripts.isolation import collect_outputs
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
@@ -90,7 +90,7 @@ class ScriptAttempt:
             interrupts=interrupts,
             deadline_s=spec.request.deadline_s or DEADLINE_S,
             # Without --restarts, a user may suspend a worker and continue it, as under torchrun.
-            kills_frozen=bool(spec.restarts),
+            kills_frozen=spec.recovers if spec.restarts is None else bool(spec.restarts),
         )
         self.log = log
         self.sinks = sinks
@@ -156,6 +156,7 @@ def run_attempts(
     sinks: OutputSinks,
     interrupts: Interrupts,
 ) -> dict[str, Any]:
+    stalled: list[Failure] = []  # the failures since the latest checkpoint
     for restart in itertools.count():
         # A script cannot be resized, so wait for a lost host to return.
         until_s = time.monotonic() + RETURN_S
@@ -171,33 +172,50 @@ def run_attempts(
         attempt = ScriptAttempt(placed, session, log, sinks, interrupts)
         failed = attempt.supervise()
         if interrupts.count:
-            message = "Stopped."
-            if "prepared" in attempt.notes:
-                run_dir = as_argument(log.folder.path)
-                message += f" To resume from the last run.save(), launch again with --run-dir {run_dir}"
-            raise Interrupted(message)
+            raise Interrupted(stop_message(attempt.notes, log.folder.path))
         if failed is None:
             break
 
         # Restart it, or give up.
         log_failure(failed, log)
-        decision = decide(failed.culprit, restarts=spec.restarts, restarted=restart, stalled=(), is_automatic=False)
+        stalled = [*([] if "saved" in attempt.notes else stalled), failed.culprit]
+        decision = decide(
+            failed.culprit, restarts=spec.restarts, restarted=restart, stalled=stalled, is_automatic=spec.recovers
+        )
         logger.debug("After the failure of worker %d: %s", failed.culprit.member, decision)
         if decision.action == "end":
-            raise error_of(failed, attempt, log.folder, decision.reason)
-        say(f"Restart {restart + 1} of {spec.restarts}, after the failure of {decision.reason}")
+            rank = failed.culprit.member
+            wire = attempt.monitor.exits[rank].error
+            raise error_of(failed, wire, decision.reason, tail(log.folder, rank), seen=[0] if sinks.show else [])
+        limit = f" of {spec.restarts}" if spec.restarts else ""
+        say(f"Restart {restart + 1}{limit}, after the failure of {decision.reason}")
         log.hold_back()
     return attempt.notes
 
 
-def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, reason: str) -> WeftError:
-    """Return the error that ends the run. ``reason`` explains why the script is not restarted, and may be empty."""
+def stop_message(notes: dict[str, Any], folder: str | Path) -> str:
+    if not {"prepared", "recovers"} & notes.keys():
+        return "Stopped."
+    checkpoint = "run.save()" if "prepared" in notes else "checkpoint"
+    return f"Stopped. To resume from the last {checkpoint}, launch again with --run-dir {as_argument(Path(folder))}"
+
+
+def error_of(
+    failed: FailedAttempt, wire: dict[str, Any] | None, reason: str, output: str, seen: Collection[int]
+) -> WeftError:
+    """Return the error that ends the run.
+
+    Args:
+        wire: The error that the culprit has reported, if any.
+        reason: Why the script is not restarted, or "".
+        output: The end of the culprit's output.
+        seen: The ranks whose output the user has seen.
+    """
     first = failed.culprit
     hang = failed.hang
     rank = first.member
     cause = first.cause
     shown = first.traceback
-    wire = attempt.monitor.exits[rank].error
     if wire is not None:
         error = from_wire(wire)
         if type(error) is not WeftError and (isinstance(error, Mismatch) or not isinstance(error, CommError)):
@@ -205,19 +223,18 @@ def error_of(failed: FailedAttempt, attempt: ScriptAttempt, folder: RunFolder, r
     elif not first.kind:
         if not first.lost:
             cause = f"it was {cause}" if first.signal else f"it {cause}"
-        shown = tail(folder, rank)
-        if attempt.sinks.show is None and not first.signal and shown.strip():
+        shown = output
+        if not seen and not first.signal and shown.strip():
             cause += f": {shown.strip().splitlines()[-1]}"
     lines = [f"Worker {rank}{first.where} failed: {cause}"]
     if reason:
         lines.append(f"Not restarted: {reason}.")
-    is_seen = rank == 0 and attempt.sinks.show is not None
     return MemberFailed(
         "\n".join(lines),
         member=rank,
         cause=cause,
         signal=first.signal,
-        traceback="" if is_seen or first.is_secondary else shown,
+        traceback="" if rank in seen or first.is_secondary else shown,
         page="" if hang is None else hang.page(),
     )
 

@@ -21,6 +21,7 @@ from weft.report.measurement import Evaluation, Trial, device_of, read_trial
 from weft.scripts.launch.launcher import not_distributed
 from weft.scripts.launch.supervisor import OutputSinks, supervise_script
 from weft.scripts.metrics import direction_of
+from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import ScriptSpec
 from weft.storage.run_folder import RunFolder
 
@@ -54,7 +55,9 @@ def reject_task_settings(given: Mapping[str, Any], allowed: Collection[str]) -> 
         )
 
 
-def run_trial(spec: ScriptSpec, path: Path, session: AgentSession, observer: Observer, interrupts: Interrupts) -> None:
+def run_trial(
+    spec: ScriptSpec, path: Path, session: AgentSession, observer: Observer, interrupts: Interrupts
+) -> ScriptLog:
     """Run the script in the new run folder ``path``, with private output files."""
     shutil.rmtree(path, ignore_errors=True)  # of an earlier start
     folder = RunFolder.create(path.absolute())
@@ -68,6 +71,7 @@ def run_trial(spec: ScriptSpec, path: Path, session: AgentSession, observer: Obs
     if not log.totals.step:
         shutil.rmtree(path)
         raise ConfigError(f"{spec.command[0]} ended without an optimizer step, so there is nothing to measure.")
+    return log
 
 
 def logged_names(events: Iterable[Event]) -> list[str]:

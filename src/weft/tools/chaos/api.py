@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -21,18 +22,22 @@ from weft.driver.planning.prepare import prepare
 from weft.driver.request import open_cluster
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
+from weft.job.references import name_pattern
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.exporters import SilentObserver
+from weft.scripts.launch.launcher import check_script
+from weft.scripts.launch.trials import is_script, reject_task_settings
+from weft.scripts.spec import ScriptRequest, ScriptSpec
 from weft.storage.run_folder import RunFolder
-from weft.tools.chaos.injector import KINDS, Injector, Stopwatch, make_schedule
+from weft.tools.chaos.injector import DISTURBED, HANG_MARGIN_S, KINDS, TWIN, Injector, Stopwatch, make_schedule
 from weft.tools.chaos.results import ChaosResult, Guarantee
+from weft.tools.chaos.script import disturb_script
 
 if TYPE_CHECKING:
     from weft.task import Task
 
-TWIN, DISTURBED = "twin", "disturbed"
-HANG_MARGIN_S = 60.0  # the run's own watchdog must act first, and it allows extra time for a first step
+SCRIPT_SETTINGS = ("workers", "seed", "threads", "deadline_s", "save_every")
 
 
 @explains_unknown_arguments
@@ -42,6 +47,7 @@ def chaos(
     *,
     faults: str | Sequence[str] = "kill,freeze",
     count: int = 3,
+    args: Sequence[str] | None = None,
     task_options: Mapping[str, Any] | None = None,
     pattern_options: Mapping[str, Any] | None = None,
     workers: int | None = None,
@@ -68,7 +74,7 @@ def chaos(
     run_dir: str | Path | None = None,
     on_progress: Callable[[str, float], None] = lambda run, part: None,
 ) -> ChaosResult:
-    """Train a task twice, inject faults into the second run, and check the pattern's guarantee.
+    """Train a task or a script twice, inject faults into the second run, and check the pattern's guarantee.
 
     This is the Python equivalent of `weft chaos`. Arguments that are not listed here are those of ``weft.run``.
 
@@ -76,6 +82,7 @@ def chaos(
         faults: The kinds of faults, as a list or separated by commas: "kill" (SIGKILL), "freeze" (SIGSTOP), "hang"
             (a blocked forward pass), "reset" (of TCP connections), "corrupt" (a NaN gradient) and "host" (a lost host).
         count: The number of faults.
+        args: The arguments of a script, which runs as under `weft launch --recover`.
         workers: The number of workers. Defaults to 2, or to those of ``hosts``.
         seed: The seed of both runs and of the fault schedule.
         run_dir: The folder for the two run folders, twin/ and disturbed/. Defaults to a new folder in runs/.
@@ -102,6 +109,10 @@ def chaos(
             raise UnknownName.of("fault", str(kind), KINDS)
     if not isinstance(count, int) or count < 1:
         raise ConfigError(f"count={count!r} is invalid. Use an integer of 1 or more.")
+    if is_script(task, args):
+        spec = script_spec([str(task), *map(str, args or ())], pattern, pattern_options, task_options, settings)
+        name = new_name(check_script(spec), "")
+        return disturb_script(spec, kinds, count, seed, new_folder(run_dir, name), on_progress)
     if "host" in kinds and not hosts:
         raise ConfigError("The fault 'host' kills the agent of another host, but this run has none. Add --hosts.")
     if "reset" in kinds and link != "gloo":
@@ -115,10 +126,8 @@ def chaos(
     for kind in kinds:
         if kind in recovery.absorbed_faults or (kind == "corrupt" and not recovery.replays_bad_steps):
             raise ConfigError(f"The fault {kind!r} under {config.pattern} starts no recovery. Remove it from --faults.")
-    folder = Path("runs", f"chaos-{new_name(config, '')}") if run_dir is None else Path(run_dir)
+    folder = new_folder(run_dir, new_name(config, ""))
     disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
-    if RunFolder.holds_run(disturbed.path):
-        raise ConfigError(f"{str(folder)!r} already contains a chaos test. Choose another --run-dir.")
 
     with open_cluster(config) as session:
         assert isinstance(session, AgentSession)
@@ -133,6 +142,7 @@ def chaos(
         timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
         step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
         injector = Injector(schedule, session, disturbed.events, step_s, timeout_s, say)
+        injector.steps = twin.steps
         run, failure = None, ""
         try:
             run = start(config, session, injector, disturbed.path, interrupts)
@@ -142,33 +152,48 @@ def chaos(
             failure = error.message
 
     from weft.finished_run.difference import diff_runs  # it imports torch
-    from weft.report.html import write_report
 
-    landed = sum(fault.step < twin.steps and (fault.detect_s is not None or not run) for fault in injector.records)
-    if run and landed < count:
-        injector.warnings.append(f"Only {landed} of {count} faults landed before training ended. Use a longer run.")
-    if run and not injector.restored_step and any(fault.steps_repeated for fault in injector.records):
-        injector.warnings.append("Every restart began at step 0, so no saved state was tested. Use a longer run.")
     metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
-    result = ChaosResult(
-        faults=injector.records,
-        landed=landed,
-        guarantee=after_resize if run and injector.is_resized else guarantee,
-        metric=metric,
-        twin_value=twin.as_json()[metric],
-        failure=failure,
-        warnings=injector.warnings,
-        run_dir=str(disturbed.path),
-        twin_dir=twin.run_dir,
-        report=str(write_report(disturbed.path)),
-    )
+    guarantee = after_resize if run and injector.is_resized else guarantee
+    result = injector.result(count, failure, guarantee, metric, twin.as_json()[metric], twin.run_dir)
     if run is None:
         return result
     return dataclasses.replace(
         result,
-        goodput=clock.training_s / injector.training_s if injector.training_s else math.nan,
+        goodput=injector.goodput(clock),
         difference=diff_runs(twin.run_dir, run.run_dir).max_abs,
         value=run.as_json().get(metric, math.nan),
+    )
+
+
+def new_folder(run_dir: str | Path | None, name: str) -> Path:
+    folder = Path("runs", f"chaos-{name}") if run_dir is None else Path(run_dir)
+    if RunFolder.holds_run(folder / DISTURBED):
+        raise ConfigError(f"{str(folder)!r} already contains a chaos test. Choose another --run-dir.")
+    return folder
+
+
+def script_spec(
+    command: list[str],
+    pattern: Pattern | str,
+    pattern_options: Mapping[str, Any] | None,
+    task_options: Mapping[str, Any] | None,
+    settings: Mapping[str, Any],
+) -> ScriptSpec:
+    defaults = inspect.signature(chaos).parameters
+    given = {name: value for name, value in settings.items() if value and value != defaults[name].default}
+    reject_task_settings(given | {"task_options": task_options}, SCRIPT_SETTINGS)
+    name, options = name_pattern(pattern, pattern_options or {})
+    save_every = str(given.get("save_every", 0))
+    if not save_every.isdecimal():
+        raise ConfigError(f"save_every={save_every!r} is invalid for a script. Use a number of steps.")
+    return ScriptSpec(
+        command=command,
+        request=ScriptRequest(pattern=name, options=options, deadline_s=given.get("deadline_s")),
+        workers=settings["workers"],
+        threads=settings["threads"],
+        recovers=True,
+        save_every=int(save_every),
     )
 
 

@@ -19,8 +19,10 @@ from weft.plan import Plan
 from weft.report.formatting import format_members
 from weft.report.progress import ProgressObserver
 from weft.resilience.signaled_faults import SIGNALS
-from weft.tools.chaos.results import FaultRecord
+from weft.tools.chaos.results import ChaosResult, FaultRecord, Guarantee
 
+TWIN, DISTURBED = "twin", "disturbed"
+HANG_MARGIN_S = 60.0  # the run's own watchdog must act first, and it allows extra time for a first step
 KINDS = (*SIGNALS, "host")
 SPAN = 0.75  # the part of the run that faults are spread over; the rest is a margin, so that the last one lands
 IN_RESTART = 0.25  # the probability that a fault hits the restart after the previous one
@@ -174,3 +176,30 @@ class Injector(Stopwatch):
         }
         with contextlib.suppress(OSError), contextlib.closing(EventLog(self.events)) as log:
             log.write(Event(kind="fault", time=now, role="driver", step=self.step, values=values))
+
+    def goodput(self, twin: Stopwatch) -> float:
+        return twin.training_s / self.training_s if self.training_s else math.nan
+
+    def result(
+        self, count: int, failure: str, guarantee: Guarantee, metric: str, twin_value: float, twin_dir: str
+    ) -> ChaosResult:
+        """Write the disturbed run's report, and return a result that lacks only the comparison with the twin."""
+        from weft.report.html import write_report
+
+        landed = sum(each.step < self.steps and bool(each.detect_s is not None or failure) for each in self.records)
+        if not failure and landed < count:
+            self.warnings.append(f"Only {landed} of {count} faults landed before training ended. Use a longer run.")
+        if not (failure or self.restored_step) and any(each.steps_repeated for each in self.records):
+            self.warnings.append("Every restart began at step 0, so no saved state was tested. Use a longer run.")
+        return ChaosResult(
+            faults=self.records,
+            landed=landed,
+            guarantee=guarantee,
+            metric=metric,
+            twin_value=twin_value,
+            failure=failure,
+            warnings=self.warnings,
+            run_dir=str(self.events.parent),
+            twin_dir=twin_dir,
+            report=str(write_report(self.events.parent)),
+        )

@@ -23,13 +23,36 @@ class Contender(NamedTuple):
     row: Row
     seconds: Spread
     examples: float
+    settled_s: float = 0.0  # when the metric last missed the goal again
 
     @property
     def noise(self) -> float:
         """The run-to-run variation of the time to the goal, as a fraction of that time."""
+        of_curve = self.settled_s / max(self.seconds.middle, 1e-9) - 1
         if len(self.row.trials) < 2:
-            return SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S)
-        return max(MIN_NOISE, (self.seconds.high - self.seconds.low) / max(self.seconds.middle, 1e-9))
+            return max(of_curve, SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S))
+        return max(of_curve, MIN_NOISE, (self.seconds.high - self.seconds.low) / max(self.seconds.middle, 1e-9))
+
+
+def contender(row: Row, goal: Goal) -> Contender:
+    return Contender(row, row.seconds_to(goal), row.examples_to(goal).middle, row.seconds_to_settle(goal))
+
+
+def contradiction(leader: Row, other: Row, goal: Goal) -> str:
+    """Explain how ``other`` ended both sooner and better than the row that reached the goal first, or return "".
+
+    A lead at the user's own target stands, unless the leader missed that target again later.
+    """
+    if leader.stopped or other.stopped or (goal.asked and not leader.seconds_to_settle(goal)):
+        return ""
+    own_s, other_s = (row.spread("seconds").middle for row in (leader, other))
+    own, theirs = (row.at_end(goal.metric).middle for row in (leader, other))
+    if not (other_s < own_s and goal.sign * (theirs - own) > 0):
+        return ""
+    return (
+        f"finishes in {format_seconds(other_s)} with {goal.metric} {format_metric(theirs)}, and {leader.entry} in "
+        f"{format_seconds(own_s)} with {format_metric(own)}. That {leader.entry} reaches {goal} first may be noise"
+    )
 
 
 def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
@@ -42,7 +65,7 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
             text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
             "Change the number of steps or the learning rate, or set --target on another metric.",
         )
-    racers = [Contender(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
+    racers = [contender(row, goal) for row in measured]
     arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)
     if not arrived:
         return Advice(winner="", text=describe_missed_goal(measured, goal))
@@ -71,6 +94,8 @@ def advise_by_throughput(rows: Sequence[Row]) -> Advice:
     if others:
         text += f", and {others[0].entry} is next with {format_count(throughput(others[0]))}"
     is_close = bool(others) and throughput(first) < (1 + SINGLE_RUN_NOISE) * throughput(others[0])
+    if is_close:
+        text += ", a difference that may be noise"
     runner_up = others[0].entry if others else ""
     return Advice(winner=first.entry, text=f"{text}. {NO_QUALITY}", runner_up=runner_up, is_close=is_close)
 
@@ -91,7 +116,7 @@ def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, 
         own, other = (f"trains on {format_count(throughput(row))} examples/s" for row in (baseline, winner))
         facts, caveat = f"it {own}, and the fastest pattern, {winner.entry}, {other}", f" {NO_QUALITY}"
     else:
-        alone, caveat = Contender(baseline, baseline.seconds_to(goal), 0.0), ""
+        alone, caveat = contender(baseline, goal), ""
         if not math.isfinite(alone.seconds.high):
             more = " One process does not reach that goal within the budget." * bool(winner)
             return msgspec.structs.replace(advice, text=advice.text + more)
@@ -100,9 +125,11 @@ def against_baseline(advice: Advice, rows: Sequence[Row], baseline: Row | None, 
         if winner is None:
             facts += "no pattern reaches that goal within the budget"
         else:
-            best = Contender(winner, winner.seconds_to(goal), 0.0)
+            best = contender(winner, goal)
             speedup, noise = alone.seconds.middle / max(best.seconds.middle, 1e-9), max(noise, best.noise)
             facts += f"the fastest pattern, {winner.entry}, in {format_seconds(best.seconds.middle)}"
+            if speedup > 1 and (evidence := contradiction(winner, baseline, goal)):
+                return msgspec.structs.replace(advice, text=f"Use one process: it {evidence}.", use_one_process=True)
     if speedup > 1 + min(noise, SINGLE_RUN_NOISE):
         doubt = ", which these runs are too short or too noisy to confirm" * (speedup <= 1 + noise)
         text = f"{advice.text} The speedup over one process is {speedup:.3g}x{doubt}."
@@ -123,6 +150,10 @@ def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> 
         if any(row.stopped for row in measured):
             alone = ", and no other pattern reached that goal before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
+    for other in others:
+        if evidence := contradiction(first.row, other.row, goal):
+            text = f"Too close to call: {other.row.entry} {evidence}."
+            return Advice(winner=other.row.entry, text=text, runner_up=first.row.entry, is_close=True)
     second = others[0]
     speedup = second.seconds.middle / max(first.seconds.middle, 1e-9)
     runner_up_time = format_seconds(second.seconds.middle)

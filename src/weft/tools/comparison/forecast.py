@@ -19,6 +19,7 @@ from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError
 from weft.plan import LinkPlan
 from weft.report.measurement import Goal
+from weft.tools.comparison.advice import SINGLE_RUN_NOISE, contender
 from weft.tools.comparison.goal import is_meaningless
 from weft.tools.comparison.results import Prediction, Row, Spread
 
@@ -124,6 +125,8 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
     to reach it. Such an entry is assumed to need as many examples as the best entry in ``exact``, or as the best entry
     overall if none in ``exact`` reached the goal.
 
+    Any other entry is assumed to need at least that many too, unless its lead exceeds the noise of the runs.
+
     If only one of several entries remains, the result is empty, because that entry would win every prediction.
 
     Args:
@@ -138,6 +141,13 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
     for row in rows:
         if row.entry in exact and Spread.of(t.evaluations[-1].examples for t in row.trials).middle < assumed:
             needed.setdefault(row.entry, assumed)
+        elif row.entry not in exact and row.entry in needed:
+            if (
+                needed[row.entry]
+                < assumed
+                <= needed[row.entry] * (1 + max(SINGLE_RUN_NOISE, contender(row, goal).noise))
+            ):
+                needed[row.entry] = assumed
     return {} if len(needed) == 1 < len(rows) else needed
 
 

@@ -107,6 +107,11 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
             f"The validation {goal.metric} got worse: every pattern ended worse than at its first evaluation. "
             "The model may be overfitting or diverging. Train for fewer steps or lower the learning rate."
         )
+    if noisy := [row.entry for row in rows if row.trials and row.seconds_to_settle(goal)]:
+        warnings.append(
+            f"{', '.join(noisy)} missed {goal} again after reaching it, so the times to the goal are uncertain. "
+            "Evaluate on more data, or compare the final values."
+        )
     firsts = [curve[0] for row in rows for curve in row.curves(goal.metric)]
     if is_meaningless(rows, goal):
         warnings.append(

@@ -14,7 +14,7 @@ from weft.report.charts import NUM_COLORS, Flag, line_chart
 from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import concat, html_table, markup
 from weft.report.measurement import Evaluation, Goal, Trial
-from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, format_link, relative_errors
+from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, format_link, relative_errors
 
 MAX_TIME_RATIO = (
     4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
@@ -130,7 +130,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
 
 def _cell(predictions: Iterable[Prediction], colors: Mapping[str, int]) -> Markup:
     """Return a cell that shows the fastest pattern and lists the others for screen readers."""
-    order = sorted((p for p in predictions if math.isfinite(p.known)), key=lambda p: p.known)
+    order = by_time(p for p in predictions if math.isfinite(p.known))
     if not order:
         return Markup("<td>-</td>")
     first, *others = order

@@ -14,6 +14,8 @@ from weft.tools.comparison.entries import BASELINE
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import assignments
 
+TIE = 0.15  # predictions that differ by less than this fraction do not show which pattern is faster
+
 
 class Spread(NamedTuple):
     """The median, minimum and maximum of repeated measurements."""
@@ -64,6 +66,9 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
     def seconds_to(self, goal: Goal) -> Spread:
         return Spread.of(trial.seconds_to(goal) for trial in self.trials)
+
+    def seconds_to_settle(self, goal: Goal) -> float:
+        return Spread.of(trial.seconds_to_settle(goal) for trial in self.trials).middle
 
     def examples_to(self, goal: Goal) -> Spread:
         return Spread.of(trial.examples_to(goal) for trial in self.trials)
@@ -241,6 +246,11 @@ def device_warnings(rows: Iterable[Row]) -> list[str]:
         f"The rows ran on different devices ({where}), so the ranking compares hardware as well as patterns. To "
         "compare only the patterns, run them on the same device. `weft explain` shows why each one was chosen."
     ] * (len(entries) > 1)
+
+
+def by_time(predictions: Iterable[Prediction]) -> list[Prediction]:
+    """Sort the predictions for one network, fastest first. Plain ``allreduce`` wins a near tie, because it is exact."""
+    return sorted(predictions, key=lambda each: each.known / (1 + TIE * (each.entry == "allreduce")))
 
 
 def relative_errors(predictions: Iterable[Prediction]) -> list[float]:

@@ -25,7 +25,7 @@ from weft.report.formatting import (
 )
 from weft.report.measurement import Goal, Trial
 from weft.tools.comparison.checks import MBIT
-from weft.tools.comparison.results import Comparison, Row, Spread, format_link, relative_errors
+from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
 from weft.tools.comparison.trials import Watcher
 
 MEASURED = (
@@ -111,7 +111,7 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
         for workers in dict.fromkeys(each.workers for each in predictions):
             there = [each for each in predictions if (each.mbit, each.workers) == (mbit, workers)]
             if there:
-                first.setdefault(min(there, key=lambda each: each.known).entry, []).append(workers)
+                first.setdefault(by_time(there)[0].entry, []).append(workers)
         yield f"Predicted fastest at {format_link(mbit)}: " + ", ".join(
             f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )

@@ -1,0 +1,1 @@
+"""`weft launch --recover`, which saves and resumes unmodified ``Trainer`` and Lightning scripts."""

@@ -1,0 +1,124 @@
+"""`weft launch --recover` and `weft chaos` on unmodified Trainer and Lightning scripts."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tests.scripts.ddp.test_frameworks import EXAMPLES, LAUNCH
+from tests.support.reference import distance
+
+import weft
+from weft.errors import ConfigError, Incompatible
+from weft.events import read_events
+
+pytestmark = pytest.mark.multiprocess
+
+#: SIGNALS="7=9" sends signal 9 after step 7, once. SIGTERM goes to the launcher, and any other to worker 1.
+SIGNALS = """
+import os
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+def interrupt(optimizer, *_):
+    step = int(next(iter(optimizer.state.values()))["step"])
+    number = dict(each.split("=") for each in os.environ["SIGNALS"].split()).get(str(step))
+    if number and os.environ["RANK"] == "1" and not os.path.exists(f"sent-{step}"):
+        open(f"sent-{step}", "w").close()
+        os.kill(int(open("launcher").read()) if number == "15" else os.getpid(), int(number))
+
+register_optimizer_step_post_hook(interrupt)
+"""
+EDITS = {
+    "trainer": {"eval_steps=0.1": "eval_steps=0.5", "examples = [": "text = text[:20000]\nexamples = [", 'save_strategy="no"': "save_steps=15, save_total_limit=1"},
+    "lightning": {"nn.ReLU()": "nn.ReLU(), nn.Dropout(0.3)"},
+}  # fmt: skip
+ARGUMENTS = {"trainer": "--epochs 2 --width 32 --accumulate 2", "lightning": "--epochs 3 --accumulate 2"}
+
+
+@pytest.fixture(params=EDITS)
+def kind(request):
+    pytest.importorskip({"trainer": "transformers"}.get(request.param, request.param))
+    return request.param
+
+
+def launch(folder, kind, *options, signals="", edits=None, arguments=()):
+    """Run an example with dropout and gradient accumulation, and return its status and error output."""
+    text = (EXAMPLES / f"with_{kind}.py").read_text()
+    for old, new in (EDITS[kind] | (edits or {})).items():
+        assert old in text
+        text = text.replace(old, new, 1)
+    folder.mkdir(exist_ok=True)
+    (folder / "train.py").write_text(SIGNALS + text)
+    command = [*LAUNCH, "-w", "2", "--threads", "1", *options, "train.py", *ARGUMENTS[kind].split(), "--out", "out"]
+    env = os.environ | {"SIGNALS": signals, "HF_HUB_OFFLINE": "1", "WEFT_JOB_ID": "7"}
+    output = {"stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, *arguments], cwd=folder, env=env, **output) as launcher:
+        (folder / "launcher").write_text(str(launcher.pid))
+        stderr = launcher.communicate(timeout=280)[1]
+    return launcher.returncode, stderr
+
+
+def weights(folder, kind):
+    return (
+        load_file(folder / "out" / "model.safetensors")
+        if kind == "trainer"
+        else torch.load(folder / "out")["state_dict"]
+    )
+
+
+def test_a_kill_and_a_requeue_end_bit_equal_to_a_run_without_recovery(tmp_path, kind):
+    assert launch(tmp_path / "plain", kind)[0] == 0
+    folder = tmp_path / "disturbed"
+    # The kill resumes from the start of the second epoch, and the stop from its middle.
+    per_epoch = {"trainer": 20, "lightning": 24}[kind]
+    same = ("--recover", "--save-every", str(per_epoch))
+    signals = f"{per_epoch + 2}={signal.SIGKILL:d} {per_epoch + 4}={signal.SIGTERM:d}"
+    status, stderr = launch(folder, kind, *same, signals=signals)
+    assert (status, "Restart 1, after" in stderr, "To resume" in stderr) == (130, True, True), stderr
+    status, second = launch(folder, kind, *same, signals=signals)
+    assert (status, "weft: warning" in stderr + second) == (0, False), second
+    assert distance(weights(folder, kind), weights(tmp_path / "plain", kind)) == 0
+
+    (run,) = folder.glob("runs/train-7-*")
+    resumed = [event.values["from_step"] for event in read_events(run / "events.jsonl") if event.kind == "restarted"]
+    assert resumed[0] == per_epoch
+    assert resumed[1] >= per_epoch + 4
+    assert sorted(os.listdir(folder / "runs")) == [run.name]
+    if kind == "trainer":
+        assert sorted(os.listdir(folder / "out")) == sorted(os.listdir(tmp_path / "plain" / "out"))
+
+
+def test_a_resume_that_is_not_exact_says_why_and_another_command_is_rejected(tmp_path):
+    pytest.importorskip("lightning")
+    noisy = "batch_size=16, collate_fn=lambda rows: [(x := torch.utils.data.default_collate(rows))[0] + torch.rand(64), x[1]]"
+    options = ("--recover", "--save-every", "5", "--run-dir", "run")
+    status, stderr = launch(tmp_path, "lightning", *options, signals="7=9", edits={"batch_size=16": noisy})
+    assert (status, stderr.count("returns another batch")) == (0, 1), stderr
+    assert len(list(tmp_path.glob("run/recovery/call-1/*"))) == 3
+    status, stderr = launch(tmp_path, "lightning", *options, arguments=["--lr", "1"])
+    assert (status, "another command" in stderr) == (2, True), stderr
+
+
+def test_chaos_passes_on_the_example(tmp_path, monkeypatch, kind):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    args = {"trainer": "--width 32 --accumulate 2", "lightning": "--epochs 30 --accumulate 2"}[kind].split()
+    result = weft.chaos(str(EXAMPLES / f"with_{kind}.py"), args=args, count=2, run_dir="chaos")
+    assert (result.passed, result.guarantee, result.difference, result.landed) == (True, "exact", 0, 2)
+    assert result.warnings == []
+    assert os.listdir() == ["chaos"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "error", "words"),
+    [
+        ({"steps": 3}, Incompatible, "applies only to tasks"),
+        ({"faults": "hang"}, ConfigError, "use kill or freeze"),
+        ({}, Incompatible, r"weft\.attach\(\)"),
+    ],
+)
+def test_chaos_rejects(tmp_path, settings, error, words):
+    with pytest.raises(error, match=words):
+        weft.chaos(str(EXAMPLES / "with_ddp.py"), run_dir=tmp_path, **settings)
