@@ -31,9 +31,11 @@ from weft.scripts.spec import ScriptSpec, TrialSettings
 from weft.storage.run_folder import RunFolder
 
 
-def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce") -> list[Any]:
+def on_workers(
+    script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce", **settings: Any
+) -> list[Any]:
     """Return its result on each worker, or raise its first error. ``pattern`` has options, as in "localsgd every=2"."""
-    statuses, _ = _fork(script, folder, workers, pattern)
+    statuses, _ = _fork(script, folder, workers, pattern, **settings)
     assert statuses == [0] * workers
     found = [torch.load(folder / f"returned-{rank}", "cpu", weights_only=False) for rank in range(workers)]
     if errors := [each for each in found if isinstance(each, Exception)]:
@@ -98,13 +100,18 @@ class Launcher:
 
 
 def _fork(
-    script: Callable[[], Any], folder: Path, workers: int, pattern: str, trial: TrialSettings | None = None
+    script: Callable[[], Any],
+    folder: Path,
+    workers: int,
+    pattern: str,
+    trial: TrialSettings | None = None,
+    **settings: Any,
 ) -> tuple[list[int | None], list[dict[str, Any]]]:
     (folder / "run" / "checkpoints").mkdir(parents=True, exist_ok=True)
     request = msgspec.structs.replace(request_from_environment({PATTERN: pattern}), deadline_s=60.0)
     build("allreduce", {})  # imports the option checks once, and not in each worker
     placed = {"folder": str(folder / "run"), "hosts": [list(range(workers))]}
-    spec = ScriptSpec(command=["train.py"], request=request, workers=workers, trial=trial, **placed)
+    spec = ScriptSpec(command=["train.py"], request=request, workers=workers, trial=trial, **placed, **settings)
 
     def work(rank: int, scratch: Path) -> None:
         gc.freeze()  # a checkpoint searches all objects for schedulers, and must not find those of other tests

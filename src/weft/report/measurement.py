@@ -89,10 +89,11 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return self._until(goal, "bytes")
 
     def seconds_to_settle(self, goal: Goal) -> float:
-        """Return the time of the last evaluation that missed ``goal`` again after reaching it, or 0 if none did."""
+        """Return when the run last regained ``goal`` after reaching and missing it, or 0 if it never did."""
         reached_s = self.seconds_to(goal)
-        later = (each for each in self.evaluations if each.seconds > reached_s and goal.metric in each.metrics)
-        return max((each.seconds for each in later if not goal.is_reached(each.metrics[goal.metric])), default=0.0)
+        later = [each for each in self.evaluations if each.seconds > reached_s and goal.metric in each.metrics]
+        reached = [goal.is_reached(each.metrics[goal.metric]) for each in later]
+        return max((each.seconds for each, was, now in zip(later[1:], reached, reached[1:]) if now > was), default=0.0)
 
     def _until(self, goal: Goal, of: Literal["seconds", "examples", "bytes"]) -> float:
         before: Evaluation | None = None

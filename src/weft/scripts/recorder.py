@@ -183,7 +183,10 @@ def changed_options(config: Config) -> dict[str, Any]:
 def lacks_warmup(config: Config) -> bool:
     """Return True if a task would warm up the run's codec for a fraction of its steps."""
     compress = changed_options(config).get("compress")
-    return config.pattern == "allreduce" and compress is not None and bool(parse(compress).arguments.get("warmup"))
+    if config.pattern != "allreduce" or compress is None:
+        return False
+    codec = parse(compress)
+    return bool(codec.arguments.get("warmup", "ratio" in codec.arguments))
 
 
 def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_attached: bool) -> Plan:

@@ -126,10 +126,44 @@ def test_discarded_gradients_leave_no_trace_in_the_codec(tmp_path, options, upda
     expected = train("plain")
     discards = f"model(batch(-step)).sum().backward(); optimizer.zero_grad({set_to_none})"
     assert distance(train("discards", zero=discards), expected) == 0
+    assert warnings_in(tmp_path / "discards") == []
     if update == "by hand":  # the error feedback is kept, as it is with an optimizer
         assert distance(train("optimizer", step=UPDATES["optimizer"]), expected) < 1e-12
     else:
         assert "no warm-up" in (tmp_path / "plain" / "run" / "plan.json").read_text()
+
+
+def test_gradients_that_the_script_copies_stay_in_the_error_feedback(tmp_path):
+    lines = {
+        "build": "net.w = nn.Parameter(torch.zeros(2, 100, 100)); c = 1 + torch.rand(100, 100)",
+        "forward": "1 * self.w",
+        "wrap": "DDP(net, find_unused_parameters=True)",
+        "optimizer": "SGD([net.w], 1.0)",
+        "backward": """
+        for _ in range(20):
+            total = 0
+            for task in (0, 1):
+                optimizer.zero_grad()
+                (model(0)[task] * c).sum().backward()
+                total = total + net.w.grad
+            net.w.grad = total
+            optimizer.step()
+        """,
+        "step": "",
+        "result": "net.w.mean((1, 2)) / (-140 * c.mean())",
+    }
+    relative_to_dense = on_workers(from_source(source(**lines)), tmp_path, 2, "allreduce compress=topk:0.1")[0]
+    assert relative_to_dense.tolist() == pytest.approx([1, 1], abs=0.1)
+    assert ["keeps them all" in text for text in warnings_in(tmp_path)] == [True]
+
+
+def test_under_local_sgd_a_parameter_that_only_another_rank_uses_has_no_gradient(tmp_path):
+    script = source(
+        forward="self.b(self.a(x)) + (self.c(x) if rank else 0)",
+        wrap="DDP(net, find_unused_parameters=True)",
+        result="net.c.weight.grad is None",
+    )
+    assert on_workers(from_source(script), tmp_path, 2, "localsgd every=2") == [True, False]
 
 
 @pytest.mark.parametrize("pattern", ["localsgd every=2", "allreduce compress=int8"])

@@ -151,7 +151,6 @@ def weights(folder, name, rank=0):
     return torch.load(folder / f"{name}-{rank}.pt")
 
 
-@pytest.mark.ci
 @pytest.mark.hosts
 @pytest.mark.multiprocess
 def test_two_nodes_give_the_weights_of_torchrun(tmp_path):
@@ -169,7 +168,10 @@ def test_two_nodes_give_the_weights_of_torchrun(tmp_path):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("backend", "options"),
-    [("static", "-p localsgd -o every=2"), ("c10d", "--compress topk:0.1"), ("c10d", "-p gossip")],
+    [
+        ("static", "-p localsgd -o every=2"),
+        *(pytest.param("c10d", x, marks=pytest.mark.soak) for x in ("--compress topk:0.1", "-p gossip")),
+    ],
 )
 def test_patterns_on_two_nodes_equal_those_on_one(tmp_path, backend, options):
     with two_nodes(tmp_path) as launch:
@@ -183,6 +185,7 @@ def test_patterns_on_two_nodes_equal_those_on_one(tmp_path, backend, options):
     assert {event.member for event in ticks if event.values["bytes_sent"] and event.step == 6} == {0, 1}
 
 
+@pytest.mark.soak
 @pytest.mark.hosts
 @pytest.mark.multiprocess
 def test_the_hang_report_shows_the_line_of_a_worker_on_another_node(tmp_path):
@@ -194,6 +197,7 @@ def test_the_hang_report_shows_the_line_of_a_worker_on_another_node(tmp_path):
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
+@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["static", "c10d"])
 def test_two_nodes_restart_after_a_kill(tmp_path, backend):
     dies = "if (rank, step) == (1, 2) and not os.path.exists('died'): open('died', 'w'); os.kill(os.getpid(), 9)"

@@ -18,6 +18,7 @@ from weft.tools.comparison.entries import parse_entries, parse_entry
 from weft.tools.comparison.forecast import examples_needed
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings, parse_target
 from weft.tools.comparison.length import Calibration, steps_of
+from weft.tools.comparison.results import Prediction, by_time
 
 
 def rising(seconds: float, end: float = 0.9) -> Trial:
@@ -244,3 +245,33 @@ def test_a_metric_that_is_measured_once_gets_a_goal_that_close_results_reach():
     rows = [row(str(loss), trial(evaluation(1, loss=loss))) for loss in (1.0, 1.01, 1.1)]
     goal = derive_goal(rows, {"loss": "min"})
     assert [math.isfinite(each.seconds_to(goal).middle) for each in rows] == [True, True, False]
+
+
+def test_an_early_crossing_of_a_noisy_curve_does_not_beat_a_row_that_ends_sooner_and_better():
+    lucky = row("lucky", trial(*(evaluation(30 * k, loss=x) for k, x in enumerate((3, 1.9, 2.3, 2.1, 1.95), 1))))
+    steady = trial(*(evaluation(25 * k, loss=x) for k, x in enumerate((3, 2.6, 2.3, 2.0, 1.8), 1)))
+    goal = Goal(metric="loss", direction="min", value=2, asked=False)
+    assert lucky.seconds_to(goal).middle < 0.6 * steady.seconds_to(goal)
+
+    against_one = against_baseline(advise([lucky], goal), [lucky], row("one process", steady), goal)
+    assert (against_one.leaders, "may be noise" in against_one.text) == (["one process"], True)
+    between = advise([lucky, row("steady", steady)], goal)
+    assert (between.winner, between.is_close) == ("steady", True)
+    assert "lucky missed loss 2 again" in goal_warnings([lucky], goal)[0]
+
+
+def test_a_lead_at_the_users_target_stands_if_it_lasts():
+    early = row("early", trial(*(evaluation(30 * k, loss=x) for k, x in enumerate((3, 1.9, 1.9, 1.9), 1))))
+    late = row("late", trial(*(evaluation(25 * k, loss=x) for k, x in enumerate((3, 3, 2.5, 1.8), 1))))
+    advice = advise([early, late], Goal(metric="loss", direction="min", value=2, asked=True))
+    assert advice.leaders == ["early"]
+
+
+def test_predictions_do_not_favor_an_inexact_pattern_within_the_noise():
+    rows = [row("exact", losses(3, 3, 3, 3, 3, 1)), row("lossy", losses(3, 3, 3, 3, 1, 1))]
+    goal = Goal(metric="loss", direction="min", value=1, asked=True)
+    assert examples_needed(rows, ["exact"], goal) == {"exact": 600, "lossy": 600}
+    for seconds, fastest in ((1.02, "allreduce"), (1.5, "localsgd")):
+        times = {"localsgd": 1.0, "allreduce": seconds}
+        predictions = [Prediction(entry=entry, workers=2, mbit=1e5, seconds=x) for entry, x in times.items()]
+        assert by_time(predictions)[0].entry == fastest

@@ -29,6 +29,8 @@ from weft.scripts.periodic_exchange import checksum_of_trained
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
 
+SAMPLES, MIN_COSINE = 4096, 0.999
+
 
 def reduced_parameters(ddp: DistributedDataParallel) -> list[Tensor]:
     """Return the parameters that a new wrapper synchronizes."""
@@ -55,6 +57,7 @@ class CommHook:
     ) -> None:
         self.wrapper = weakref.ref(ddp)
         self.link = link
+        self.recorder = recorder
         self.on_reduced = on_reduced
         self.is_due = self.is_used = False
         self.steps = 0
@@ -120,7 +123,8 @@ class AllReduceHook(CommHook):
     overwritten with the mean when the last one arrives.
 
     A codec's state is committed at the optimizer step. If the script discards the gradients instead, as a GAN does
-    with those that the generator's loss leaves in the critic, the state is reverted.
+    with those that the generator's loss leaves in the critic, the state is reverted. That stops once the script
+    turns out to step with copies of the gradients that it has zeroed, as multi-task methods do.
     """
 
     averages_buffers = False
@@ -135,6 +139,8 @@ class AllReduceHook(CommHook):
         self._views: dict[int, tuple[int, dict[str, Tensor]]] = {}  # by bucket, with the address of its buffer
         self._gradients: dict[str, Tensor] = {}
         self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
+        self._may_revert = True
+        self._sample: dict[str, Tensor] | None = None  # of the latest mean, if this step has reverted the state
         self._commit()
 
     def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
@@ -173,12 +179,14 @@ class AllReduceHook(CommHook):
         if mean.entries:
             sources = [dense(entry) for entry in mean.entries.values()]
             torch._foreach_copy_([self._gradients[name] for name in mean.entries], sources)
+        if self._sample is not None:
+            self._sample = {name: sample_of(gradient) for name, gradient in self._gradients.items()}
         if self._is_uncommitted and not self.steps:
             self._checksum = checksum_of_trained(replica)
 
     @property
     def _is_uncommitted(self) -> bool:
-        return self.exchange.compress != NONE and self.replica.step != self._committed_step
+        return self.exchange.compress != NONE and self._may_revert and self.replica.step != self._committed_step
 
     def _commit(self) -> None:
         self._committed_step = self.replica.step
@@ -193,15 +201,34 @@ class AllReduceHook(CommHook):
         elif not any(p.grad is not None and (p.grad.is_sparse or p.grad.any()) for p in self.replica.params.values()):
             restore_codec_state(self.exchange, self._committed)
             self.replica.step = self._committed_step
+            self._sample = {name: torch.zeros_like(sample_of(gradient)) for name, gradient in self._gradients.items()}
 
     def after_step(self) -> None:
         super().after_step()
+        if self._sample and not self._is_proportional_to(self._sample):
+            self._may_revert, self._committed = False, []
+            self.recorder.warn(
+                "The script steps with other gradients than those of its last backward pass, so Weft cannot tell which "
+                "gradients it discards. From now on, the codec's error feedback keeps them all."
+            )
+        self._sample = None
         if self._is_uncommitted:
             self._commit()
+
+    def _is_proportional_to(self, sample: dict[str, Tensor]) -> bool:
+        """Return True if the gradients differ from ``sample`` only by a factor, as after clipping or unscaling."""
+        gradients = {name: self.replica.params[name].grad for name in sample}
+        now = torch.cat([0 * sample[name] if g is None else sample_of(g) for name, g in gradients.items()])
+        before = torch.cat(list(sample.values()))
+        return not (now.any() and torch.cosine_similarity(now, before, dim=0, eps=1e-100) < MIN_COSINE)
 
     def close(self) -> None:
         self.exchange.close()
         super().close()
+
+
+def sample_of(gradient: Tensor) -> Tensor:
+    return gradient.detach().reshape(-1)[:: 1 + gradient.numel() // SAMPLES].real.to("cpu", torch.float64, copy=True)
 
 
 def laid_out_like(parameter: Tensor, view: Tensor) -> Tensor:

@@ -26,6 +26,7 @@ from weft.scripts.metrics import parse_metric
 from weft.scripts.request import PATTERN, has_settings, make_config, open_folder, request_from_environment
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import NEEDS_A_FRAMEWORK, ScriptSpec, say
+from weft.storage.run_folder import RESULT
 
 
 def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
@@ -59,9 +60,14 @@ def with_environment(spec: ScriptSpec) -> ScriptSpec:
     request = spec.request.merged(request_from_environment(os.environ), "the environment")
     job = os.environ.get(JOB_ID) or batch_job(os.environ)
     if spec.recovers and job and request.run_dir is None:
-        # One job may launch several commands.
-        name = f"{Path(spec.command[0]).stem}-{job}-{zlib.crc32(repr(spec.command).encode()):08x}"
-        request = msgspec.structs.replace(request, run_dir=str(Path("runs", re.sub(r"[^\w.-]", "_", name))))
+        digest = zlib.crc32(repr((spec.command, request.pattern, request.options)).encode())  # a job may run several
+        folder = Path("runs", re.sub(r"[^\w.-]", "_", f"{Path(spec.command[0]).stem}-{job}-{digest:08x}"))
+        if (folder / RESULT).exists() and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
+            raise ConfigError(
+                f"This job has already finished the same command in {folder}, and --recover would resume that run. "
+                "Give each run its own --run-dir."
+            )
+        request = msgspec.structs.replace(request, run_dir=str(folder))
     return msgspec.structs.replace(spec, request=request)
 
 

@@ -41,6 +41,7 @@ DUMP_S = 0.3  # how long the workers get to write their stacks
 STACKS_S = 3.0  # how long a failed worker waits for the stacks of all nodes, because its exit ends the others
 FROZEN_POLLS = 20
 STORE_S = 10.0
+MAX_BATCHES = 5000  # per poll, so that the agent gets its turn even if many nodes keep sending
 
 
 class Mailbox:
@@ -66,7 +67,10 @@ class Mailbox:
 
     def receive(self) -> list[Report]:
         reports = []
-        while self._call("check", [key := f"reports/{self._received + 1}"]) and (data := self._call("get", key)):
+        for _ in range(MAX_BATCHES):
+            key = f"reports/{self._received + 1}"
+            if not (self._call("check", [key]) and (data := self._call("get", key))):
+                break
             reports += msgspec.msgpack.decode(data, type=list[Report])
             self._received += 1
             self._call("delete_key", key)

@@ -23,7 +23,7 @@ class Contender(NamedTuple):
     row: Row
     seconds: Spread
     examples: float
-    settled_s: float = 0.0  # when the metric last missed the goal again
+    settled_s: float = 0.0  # when the metric last regained the goal, if it fluctuates around it
 
     @property
     def noise(self) -> float:
@@ -43,7 +43,8 @@ def contradiction(leader: Row, other: Row, goal: Goal) -> str:
 
     A lead at the user's own target stands, unless the leader missed that target again later.
     """
-    if leader.stopped or other.stopped or (goal.asked and not leader.seconds_to_settle(goal)):
+    has_lasted = goal.is_reached(leader.at_end(goal.metric).middle) and not leader.seconds_to_settle(goal)
+    if leader.stopped or other.stopped or (goal.asked and has_lasted):
         return ""
     own_s, other_s = (row.spread("seconds").middle for row in (leader, other))
     own, theirs = (row.at_end(goal.metric).middle for row in (leader, other))

@@ -151,6 +151,8 @@ class Recovery:
         if not all((staging / f"weft-{rank}.safetensors").exists() for rank in range(self.spec.workers)):
             raise self._not_shared()
         (staging / MANIFEST).write_bytes(msgspec.json.encode(Manifest(step, self.spec.workers, self._command)))
+        for link in filter(Path.is_symlink, list(staging.iterdir())):  # they only guided the framework's writes
+            link.unlink()
         for path in staging.rglob("*"):
             descriptor = os.open(path, os.O_RDONLY)
             os.fsync(descriptor)
@@ -181,20 +183,20 @@ class Recovery:
         """Restore this rank's random state, and warn of everything that differs from an uninterrupted run."""
         workers = self._read(checkpoint).workers
         if workers != self.spec.workers:
-            self._warn(f"it was saved by {workers} workers, so the batches and random numbers differ")
+            self.warn(f"it was saved by {workers} workers, so the batches and random numbers differ")
             return
         state = load_file(checkpoint / f"weft-{self.recorder.rank}.safetensors")
         if not are_close([state["batch"].item(), checksum(batch)]):
-            self._warn(
+            self.warn(
                 "the data loader returns another batch. Its order or its augmentation depends on random state that "
                 "the framework does not save"
             )
         set_random_state(state)
         if has_settings(self.recorder.config):
             pattern = describe_pattern(self.recorder.config)
-            self._warn(f"the framework saves neither the state of {pattern} nor each worker's own optimizer")
+            self.warn(f"the framework saves neither the state of {pattern} nor each worker's own optimizer")
 
-    def _warn(self, why: str) -> None:
+    def warn(self, why: str) -> None:
         self.recorder.warn(f"The resumed run differs from an uninterrupted one, because {why}.", on_any_rank=True)
 
     def _not_shared(self) -> Incompatible:

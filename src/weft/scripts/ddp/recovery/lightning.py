@@ -9,10 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
+from torch.utils._pytree import tree_map_only
 
 from weft.errors import Incompatible
 from weft.scripts.ddp.recovery.checkpoints import Recovery
+from weft.scripts.patching import Patches
 
 FILE = "lightning.ckpt"
 SHARDED_STRATEGIES = {"FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"}
@@ -35,7 +38,11 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         class WeftRecovery(package.Callback):  # type: ignore[name-defined, misc]
             def on_train_start(self, trainer: Any, module: Any) -> None:
                 if checkpoint is not None:
-                    skip_trained_batches(trainer)
+                    resume_epoch(trainer)
+
+            def on_load_checkpoint(self, trainer: Any, module: Any, saved: dict[str, Any]) -> None:
+                if checkpoint is not None and any(forgets_best(each, saved) for each in trainer.checkpoint_callbacks):
+                    recovery.warn("ModelCheckpoint has a new folder, and forgets its best model. Set its dirpath")
 
             def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
                 if batch_idx % trainer.accumulate_grad_batches == 0:
@@ -64,12 +71,36 @@ def save(trainer: Any, folder: Path) -> None:
     loop["state_dict"].pop("combined_loader", None)  # a stateful loader has already passed the batch
     for name in ("hyper_parameters", "datamodule_hyper_parameters"):  # arbitrary objects, which the script passes again
         checkpoint.pop(name, None)
+    for name in {"optimizer_states", "lr_schedulers"} & checkpoint.keys():  # a schedule may compute with NumPy
+        checkpoint[name] = tree_map_only(np.generic, lambda number: number.item(), checkpoint[name])
     torch.save(checkpoint, folder / FILE)
     if unsafe := torch.serialization.get_unsafe_globals_in_checkpoint(folder / FILE):
         raise Incompatible(
             f"The script's checkpoints contain {', '.join(sorted(unsafe))}, but --recover loads them only with "
             "weights_only=True. Save plain data instead, or allow these with torch.serialization.add_safe_globals()."
         )
+
+
+def forgets_best(callback: Any, saved: dict[str, Any]) -> bool:
+    state = saved.get("callbacks", {}).get(callback.state_key, {})
+    return bool(state.get("monitor") and state.get("best_model_path")) and state.get("dirpath") != callback.dirpath
+
+
+def resume_epoch(trainer: Any) -> None:
+    """Make the resumed epoch an ordinary one. Lightning would skip its start hooks and its plateau schedulers."""
+    loop = trainer.fit_loop
+    hooks = sys.modules[type(loop).__module__].call
+    once = Patches()
+
+    def start(original: Callable[[Any], None], fetcher: Any) -> None:
+        once.undo()
+        hooks._call_callback_hooks(trainer, "on_train_epoch_start")
+        hooks._call_lightning_module_hook(trainer, "on_train_epoch_start")
+        skip_trained_batches(trainer)
+        original(fetcher)
+        loop._restarting = loop.epoch_loop._restarting = False
+
+    once.around(loop.epoch_loop, "on_run_start", start)
 
 
 def skip_trained_batches(trainer: Any) -> None:
