@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from weft.errors import ConfigError, reject_urls
+from weft.machine.resource_limits import usable_cores
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import assignments, weft_command
 
@@ -133,6 +134,13 @@ NEEDS_A_FRAMEWORK = (
     "--recover needs a script that trains with Hugging Face's Trainer or with Lightning. For your own loop, call "
     "weft.attach(), run.save() and run.load(), and launch it with --restarts instead. See docs/attach.md."
 )
+
+
+def thread_variables(threads: int | None, workers_here: int) -> dict[str, str]:
+    if threads:
+        return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+    share = max(1, int(usable_cores()) // workers_here)
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(share))}
 
 
 def say(text: str) -> None:

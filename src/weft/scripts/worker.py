@@ -15,14 +15,13 @@ import msgspec
 from weft.clusters.forked_process import ForkedProcessHandle
 from weft.clusters.network_interfaces import interface_of, listen_on_free_port
 from weft.clusters.pinned_sources import PinnedLoader
-from weft.machine.resource_limits import usable_cores
 from weft.scripts.file_changes import watch_files
 from weft.scripts.file_guard import FileGuard
 from weft.scripts.isolation import Mirror
 from weft.scripts.metrics import capture_output, parse_metric
 from weft.scripts.patching import when_imported
 from weft.scripts.process import Process, this_process
-from weft.scripts.spec import ScriptSpec
+from weft.scripts.spec import ScriptSpec, thread_variables
 
 
 def main(handle: ForkedProcessHandle) -> None:
@@ -89,13 +88,6 @@ def torchrun_variables(spec: ScriptSpec, rank: int, address: str, port: str) -> 
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     return {name: str(value) for name, value in values.items()}
-
-
-def thread_variables(threads: int | None, workers_here: int) -> dict[str, str]:
-    if threads:
-        return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
-    share = max(1, int(usable_cores()) // workers_here)
-    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(share))}
 
 
 def run_as_main(command: list[str], is_module: bool, copy: str = "", is_mirrored: bool = False) -> None:

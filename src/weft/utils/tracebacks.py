@@ -38,3 +38,8 @@ def is_own(file: str) -> bool:
 @cache
 def is_library(file: str) -> bool:
     return is_own(file) or any(part in file for part in LIBRARIES)
+
+
+def one_line(error: BaseException) -> str:
+    """Return the first line of the error message (up to 200 characters), or the type name if there is no message."""
+    return str(error).strip().partition("\n")[0][:200] or type(error).__name__

@@ -65,7 +65,7 @@ def test_abbreviations_apply_only_to_torchrun():
     params = parsed("--nproc", "2", "--max_r=4", "--nnod", "2", "-t3", "--run-dir", "x", "--run-p", "-w2", "train.py")
     assert (params["workers"], params["restarts"], params["run_dir"]) == (2, 4, "x")
     assert list(params["torchrun"]) == ["--nnodes=2", "--tee=3", "--run-path"]
-    assert list(parsed("--nproc_per_node=auto", "train.py")["torchrun"]) == ["--nproc-per-node=auto"]
+    assert list(parsed("--nproc_per_node=auto", "train.py")["torchrun"]) == ["--nproc_per_node=auto"]
 
 
 def run(folder, *words, **env):

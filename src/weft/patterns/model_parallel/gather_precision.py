@@ -13,13 +13,13 @@ from torch.utils._pytree import tree_leaves
 
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.parameter_checks import check_results
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.loss import preserve_model_state
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.evaluation import first_evaluation
 from weft.patterns.training.parameter_replacement import replaced_parameters
 from weft.patterns.training.precision import without_compilation
+from weft.utils.tracebacks import one_line
 
 
 def with_bf16_gathers(tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], share: int, reshards: bool) -> Facts:

@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_flatten
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
-from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
+from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -26,6 +26,7 @@ from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.training.parameters import hooked_parameter
 from weft.task import Task
+from weft.utils.tracebacks import one_line
 
 STEPS = 2  # some optimizers create their state in the first step and use it in the second
 

@@ -41,8 +41,3 @@ class SimulatedPeers(SoloLink):
         self.calls += self.repeats()
         self.scattered += self.repeats() * inputs.nbytes
         mine.copy_(inputs[self.rank])
-
-
-def one_line(error: BaseException) -> str:
-    """Return the first line of the error message (up to 200 characters), or the type name if there is no message."""
-    return str(error).strip().partition("\n")[0][:200] or type(error).__name__

@@ -27,7 +27,6 @@ from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.patterns.model_parallel.replica import deferred_init
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.preflight.model import ModelBuilder, restored_on_error
 from weft.patterns.preflight.trial_step import NON_FINITE_LOSS
@@ -38,6 +37,7 @@ from weft.patterns.training.blocks import find_blocks, with_own_parameters
 from weft.patterns.training.parameters import check_not_compiled, hooked_parameter
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
+from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
 MAX_EAGER_SHARE = 0.9  # building stops at this fraction of the free memory, before the OOM killer acts

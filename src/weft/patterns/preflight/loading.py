@@ -16,7 +16,6 @@ from weft.data.seeding import key_int
 from weft.errors import CheckpointError, DataError
 from weft.patterns.base import Pattern
 from weft.patterns.facts import LoadingFacts, Seeding
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.preflight.data import Data
 from weft.patterns.preflight.data_samples import sample_of
 from weft.patterns.training.attributes.attribute_state import abbreviate_names, has_state_dict
@@ -27,6 +26,7 @@ from weft.patterns.training.rng_state import cpu_rng_state, preserve_cpu_rng, se
 from weft.resilience.checkpoint.state import encode
 from weft.task import Task
 from weft.utils.run_origin import Sample
+from weft.utils.tracebacks import one_line
 
 PROBE_EXAMPLES = 4
 STREAM_CHUNKS = 4

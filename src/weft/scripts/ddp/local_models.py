@@ -18,7 +18,7 @@ from enum import IntEnum
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import ProcessGroup, _create_work_from_future
+from torch._C._distributed_c10d import ProcessGroup
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
@@ -51,12 +51,12 @@ class SoloGroup(ProcessGroup):
     def __init__(self) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg, arg-type, unused-ignore]
 
-    def allreduce(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+    def allreduce(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
         result = torch.futures.Future[Any]()
         result.set_result(tensors)
-        return _create_work_from_future(result)
+        return torch._C._distributed_c10d._create_work_from_future(result)  # type: ignore[attr-defined]
 
-    broadcast = allreduce
+    broadcast = allreduce  # type: ignore[assignment]
 
 
 solo_group = functools.cache(SoloGroup)  # the reducer does not keep the Python object alive

@@ -22,16 +22,16 @@ from torch.distributed.launcher import api as launcher_api
 
 from weft.comm.torch_distributed import prefixed_store
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, WeftError
-from weft.scripts import elastic_worker
 from weft.scripts.launch.console import ScriptConsole
 from weft.scripts.launch.launcher import check_launch, report_end, with_environment
 from weft.scripts.launch.node_attempt import NodeAttempt
 from weft.scripts.launch.supervisor import stop_message
 from weft.scripts.launch.torchrun_options import parse_options
+from weft.scripts.node_handle import GATEWAY
 from weft.scripts.patching import Patches
 from weft.scripts.request import make_config, open_folder
-from weft.scripts.spec import ScriptRequest, ScriptSpec, say
-from weft.scripts.worker import thread_variables
+from weft.scripts.spec import ScriptRequest, ScriptSpec, say, thread_variables
+from weft.utils.tracebacks import PACKAGE, one_line
 
 RECOVERY_RESTARTS = 3  # all nodes must give up together, so they cannot decide by the kind of failure
 
@@ -67,7 +67,7 @@ def launch_node(spec: ScriptSpec, options: Sequence[str]) -> None:
 
 def run_agent(spec: ScriptSpec, args: argparse.Namespace) -> None:
     args.training_script_args.insert(0, args.training_script)
-    args.training_script = elastic_worker.__file__
+    args.training_script = str(PACKAGE / "scripts" / "elastic_worker.py")
     args.module = args.run_path = args.no_python = False
     with ScriptConsole() as console:
         node = Node(spec, console)
@@ -103,7 +103,7 @@ def explained_errors() -> Iterator[None]:
         raise MemberFailed(f"Worker {rank} failed with exit status {first.exitcode}.", member=rank) from None
     except (RendezvousError, DistError) as error:
         raise CommError(
-            f"The rendezvous of the nodes failed: {str(error).partition(chr(10))[0] or type(error).__name__}. Check "
+            f"The rendezvous of the nodes failed: {one_line(error)}. Check "
             "that all nodes run with the same options, and that they can reach the rendezvous address."
         ) from None
     except (ValueError, AssertionError, FileNotFoundError) as error:
@@ -163,7 +163,7 @@ class Agent(LocalElasticAgent):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         attempt = self.node.begin_attempt(worker_group, worker_group.spec.max_restarts - self._remaining_restarts)
-        os.environ[elastic_worker.GATEWAY] = attempt.gateway.name
+        os.environ[GATEWAY] = attempt.gateway.name
         pids: dict[int, int] = super()._start_workers(worker_group)
         attempt.pids = {each.global_rank: pids[each.local_rank] for each in worker_group.workers}
         return pids
@@ -177,7 +177,7 @@ class Agent(LocalElasticAgent):
     def _exit_barrier(self) -> None:
         if self.node.attempt is not None and self.node.attempt.log is None:
             self.node.attempt.disconnect()  # after the barrier, the node that hosts the store exits
-        super()._exit_barrier()
+        super()._exit_barrier()  # type: ignore[no-untyped-call]
 
     def _shutdown(self, *args: Any, **kwargs: Any) -> None:
         super()._shutdown(*args, **kwargs)

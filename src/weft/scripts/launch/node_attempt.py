@@ -30,8 +30,8 @@ from weft.errors import WeftError
 from weft.machine.linux import process_state
 from weft.report.exporters import Observer
 from weft.resilience.failure_policy import Failure, root_cause
-from weft.scripts.elastic_worker import call_board, stack_file
 from weft.scripts.launch.supervisor import error_of
+from weft.scripts.node_handle import call_board, stack_file
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import DEADLINE_S, ScriptSpec
 from weft.storage.run_folder import RunFolder

@@ -14,9 +14,9 @@ from weft.patterns.model_parallel.pipeline.backward import full_backward, needin
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.training.parameter_replacement import replaced_parameters
 from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.utils.tracebacks import one_line
 
 TOLERANCE = 1e-3  # exceeds float32 rounding from a different summation order
 GRADIENT_TOLERANCE = 0.05  # the same for bfloat16

@@ -27,9 +27,9 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.torch_functions import tensors_of
 from weft.patterns.training.lazy_safetensors import FileTensor, lazy_safetensors
+from weft.utils.tracebacks import one_line
 
 CPU = torch.device("cpu")
 META = torch.device("meta")

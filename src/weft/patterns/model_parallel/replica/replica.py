@@ -33,7 +33,6 @@ from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitio
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
 from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
@@ -44,6 +43,7 @@ from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
 from weft.patterns.training.rng_state import preserve_host_rng
 from weft.patterns.update import Update
+from weft.utils.tracebacks import one_line
 
 if TYPE_CHECKING:
     from weft.patterns.context import Context

@@ -21,7 +21,6 @@ from torch import nn
 
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
@@ -29,6 +28,7 @@ from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
 from weft.patterns.preflight.abridgement import Abridgement
 from weft.patterns.training.blocks import find_blocks, kind_of
 from weft.task import Task
+from weft.utils.tracebacks import one_line
 
 # Outside a pair, a weight needs collectives of its own, so it is split only if it is large. Its share of the model
 # includes its counterparts in the other blocks.
