@@ -27,6 +27,7 @@ LOCAL_ONLY = {
     **{(name, "run_dir"): "digits --run-dir URL" for name in ("compare", "tune", "chaos")},
     ("launch", "run_dir"): "--run-dir URL train.py",
     ("launch", "script"): "URL",
+    ("launch", "torchrun"): "--log-dir URL train.py",
     ("run", "o"): "digits -p gossip -o graph=file:URL",
     ("serve", "task"): "URL --roster sites --key key",
     ("serve", "roster"): "digits --roster URL --key key",

@@ -21,7 +21,7 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from torch.distributed.launcher import api as launcher_api
 
 from weft.comm.torch_distributed import prefixed_store
-from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, WeftError
+from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, WeftError, reject_urls
 from weft.scripts.launch.console import ScriptConsole
 from weft.scripts.launch.launcher import check_launch, report_end, with_environment
 from weft.scripts.launch.node_attempt import NodeAttempt
@@ -39,6 +39,7 @@ RECOVERY_RESTARTS = 3  # all nodes must give up together, so they cannot decide 
 def launch_node(spec: ScriptSpec, options: Sequence[str]) -> None:
     """Run this node's part of a job that is described by torchrun's ``options`` and ``PET_*`` variables."""
     args = parse_options([*options, *["--module"] * spec.is_module], spec.command)
+    reject_urls(log_dir=args.log_dir)
     if spec.restarts is not None:
         args.max_restarts = spec.restarts
     elif spec.recovers and "PET_MAX_RESTARTS" not in os.environ:
