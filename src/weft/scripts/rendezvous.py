@@ -95,7 +95,7 @@ class Rendezvous:
         self.hosts = [list(ranks) for _, ranks in by_host]
 
     def _connect_nodes(self, spec: ScriptSpec, place: TorchrunEnv) -> None:
-        """Connect under torch's elastic agent. The script's own traffic is as exposed as Weft's, so this is allowed."""
+        """Connect to the store of torch's elastic agent. As under torchrun, the traffic is not encrypted."""
         self.hosts = spec.hosts
         self.insecure = True
         self.uses_only_torch = len(spec.hosts) > 1

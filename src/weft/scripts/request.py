@@ -123,9 +123,8 @@ def check_options(pattern: Pattern) -> None:
 
 def has_settings(config: Config) -> bool:
     """Return True if several workers train with something other than plain ``allreduce``."""
-    return config.workers > 1 and registry.build(config.pattern, config.pattern_options) != registry.build(
-        "allreduce", {}
-    )
+    pattern = registry.build(config.pattern, config.pattern_options)
+    return config.workers > 1 and pattern != registry.build("allreduce", {})
 
 
 def open_folder(run_dir: str | None, config: Config) -> RunFolder:

@@ -15,7 +15,7 @@ from weft.data.seeding import key_int
 from weft.patterns.training.rng_state import (
     generator_state,
     host_rng_state,
-    preserve_host_rng,
+    preserve_cpu_rng,
     seed_cpu,
     set_generator_state,
     set_host_rng_state,
@@ -63,13 +63,12 @@ def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
 @contextmanager
 def temporary_seed(make_seed: Callable[[], int], generators: Sequence[Any] = ()) -> Iterator[None]:
     """Seed all generators with ``make_seed()`` inside the block, and restore their previous states afterward."""
-    of_torch, of_others = torch.get_rng_state(), [generator_state(each) for each in generators]
+    of_others = [generator_state(each) for each in generators]
     try:
-        with preserve_host_rng():
+        with preserve_cpu_rng():
             seed_all(make_seed(), generators)
             yield
     finally:
-        torch.set_rng_state(of_torch)
         for generator, state in zip(generators, of_others, strict=True):
             set_generator_state(generator, state)
 

@@ -1,6 +1,6 @@
 """The communication hooks through which Weft's exchanges plug into a ``DistributedDataParallel`` wrapper.
 
-torch's reducer stays in charge. It decides when gradients are ready, passes them to the hook in buckets, and copies
+torch's reducer decides when gradients are ready, passes them to the hook in buckets, and copies
 the buckets back into ``grad`` after the backward pass.
 """
 
@@ -208,8 +208,8 @@ class AllReduceHook(CommHook):
         if self._sample and not self._is_proportional_to(self._sample):
             self._may_revert, self._committed = False, []
             self.recorder.warn(
-                "The script steps with other gradients than those of its last backward pass, so Weft cannot tell which "
-                "gradients it discards. From now on, the codec's error feedback keeps them all."
+                "The optimizer uses gradients that differ from the last backward pass, so Weft cannot tell which "
+                "gradients are discarded. From now on, the codec's error feedback keeps them all."
             )
         self._sample = None
         if self._is_uncommitted:

@@ -70,7 +70,7 @@ def prepare_process_groups(listener: Any, deadline_s: float | None, is_allowed: 
 
 
 def separate_attempts(attempt: str) -> None:
-    """Prefix the keys of the script's store. torch's agent keeps its store, with the addresses of the dead workers."""
+    """Prefix the script's store keys, because torch's agent keeps stale worker addresses across restarts."""
 
     def create_store(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return PrefixStore(f"script/{attempt}", original(*args, **kwargs))

@@ -45,7 +45,7 @@ MAX_BATCHES = 5000  # per poll, so that the agent gets its turn even if many nod
 
 
 class Mailbox:
-    """A queue of reports from any node to the first one. It falls silent once the store is gone."""
+    """A queue of reports from any node to the first one. Calls do nothing after a store error."""
 
     def __init__(self, store: Any) -> None:
         self._store = store

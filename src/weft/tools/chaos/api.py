@@ -142,7 +142,6 @@ def chaos(
         timeout_s = 2 * (deadline_s + twin.seconds) + HANG_MARGIN_S
         step_s, say = clock.training_s / twin.steps, partial(on_progress, DISTURBED)
         injector = Injector(schedule, session, disturbed.events, step_s, timeout_s, say)
-        injector.steps = twin.steps
         run, failure = None, ""
         try:
             run = start(config, session, injector, disturbed.path, interrupts)
@@ -155,7 +154,7 @@ def chaos(
 
     metric = "accuracy" if "accuracy" in twin.metrics else next(filter(clock.metric_goals.get, twin.metrics), "loss")
     guarantee = after_resize if run and injector.is_resized else guarantee
-    result = injector.result(count, failure, guarantee, metric, twin.as_json()[metric], twin.run_dir)
+    result = injector.result(count, twin.steps, failure, guarantee, metric, twin.as_json()[metric], twin.run_dir)
     if run is None:
         return result
     return dataclasses.replace(

@@ -181,12 +181,12 @@ class Injector(Stopwatch):
         return twin.training_s / self.training_s if self.training_s else math.nan
 
     def result(
-        self, count: int, failure: str, guarantee: Guarantee, metric: str, twin_value: float, twin_dir: str
+        self, count: int, steps: int, failure: str, guarantee: Guarantee, metric: str, twin_value: float, twin_dir: str
     ) -> ChaosResult:
         """Write the disturbed run's report, and return a result that lacks only the comparison with the twin."""
         from weft.report.html import write_report
 
-        landed = sum(each.step < self.steps and bool(each.detect_s is not None or failure) for each in self.records)
+        landed = sum(each.step < steps and bool(each.detect_s is not None or failure) for each in self.records)
         if not failure and landed < count:
             self.warnings.append(f"Only {landed} of {count} faults landed before training ended. Use a longer run.")
         if not (failure or self.restored_step) and any(each.steps_repeated for each in self.records):

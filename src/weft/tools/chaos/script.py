@@ -79,7 +79,7 @@ def disturb_script(
 
     guarantee: Guarantee = "exact" if is_exact else "metric"
     twin_value = twin.get(metric, math.nan)
-    result = injector.result(count, failure, guarantee, metric or "loss", twin_value, str(folder / TWIN))
+    result = injector.result(count, steps, failure, guarantee, metric or "loss", twin_value, str(folder / TWIN))
     if run is None:
         return result
     return dataclasses.replace(

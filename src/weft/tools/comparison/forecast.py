@@ -142,11 +142,8 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
         if row.entry in exact and Spread.of(t.evaluations[-1].examples for t in row.trials).middle < assumed:
             needed.setdefault(row.entry, assumed)
         elif row.entry not in exact and row.entry in needed:
-            if (
-                needed[row.entry]
-                < assumed
-                <= needed[row.entry] * (1 + max(SINGLE_RUN_NOISE, contender(row, goal).noise))
-            ):
+            noise = max(SINGLE_RUN_NOISE, contender(row, goal).noise)
+            if needed[row.entry] < assumed <= needed[row.entry] * (1 + noise):
                 needed[row.entry] = assumed
     return {} if len(needed) == 1 < len(rows) else needed
 
