@@ -3,6 +3,10 @@
 The site opens the only connection. Each side trusts exactly the certificates that it was given. A message is sent as
 its length followed by chunks, so that its size is checked before it is read and is not limited by gRPC.
 
+Between messages, each side sends heartbeats, which hold the number of chunks that it has received. A peer is lost when
+neither a chunk nor a heartbeat arrives. gRPC's pings cannot decide that: they need a round trip, and on a slow link they
+wait for minutes behind the data in a proxy's buffers.
+
 gRPC starts threads, so never import this module in a process that forks afterward.
 """
 
@@ -11,6 +15,8 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -29,15 +35,21 @@ except ImportError as error:
     raise ConfigError('Training between sites needs gRPC. Install it with pip install "weft[sites]".') from error
 
 SERVICE, METHOD = "weft.Sites", "Connect"
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 16  # one chunk per SILENCE_S is the slowest link that works
+LENGTH_BYTES = 8  # a heartbeat is shorter, which tells the two apart
+READ_AHEAD_CHUNKS = 16
 FLUSH_S = 1.0
-#: Both sides ping an idle connection, and close it if a ping gets no answer.
+HEARTBEAT_S = 5.0
+SILENCE_S = 50.0
+HEARTBEATS = ("weft-heartbeats", "1")  # older peers would take a heartbeat for a message
+#: gRPC's own timeouts only free the sockets of lost peers. They must outlast any queue on the link.
+CLEANUP_MS = 6 * 3600 * 1000
 KEEPALIVE = [
     ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 20_000),
-    ("grpc.http2.ping_timeout_ms", 20_000),
+    ("grpc.keepalive_timeout_ms", CLEANUP_MS),  # also sets TCP_USER_TIMEOUT and the timeout of HTTP/2 settings
+    ("grpc.http2.ping_timeout_ms", CLEANUP_MS),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+    ("grpc.http2.max_ping_strikes", 0),  # pings that were queued arrive in a burst
 ]
 
 
@@ -49,39 +61,135 @@ class Unreachable(PeerLost):
     """Raised when no connection to the server could be made. The message has the reason."""
 
 
-def _chunks(message: bytes) -> Iterator[bytes]:
-    yield len(message).to_bytes(8) + message[:CHUNK_BYTES]
-    for begin in range(CHUNK_BYTES, len(message), CHUNK_BYTES):
-        yield message[begin : begin + CHUNK_BYTES]
+def _spawn(target: Callable[..., object], *args: object) -> None:
+    threading.Thread(target=target, args=args, daemon=True).start()
 
 
-def _read(chunks: Iterator[bytes], limit: int) -> bytearray:
-    first = next(chunks)
-    if (size := int.from_bytes(first[:8])) > limit:
-        raise BadMessage(f"a message of {size:,} bytes, which is more than the {limit:,} that this model needs")
-    message = bytearray(first[8:])
-    while len(message) < size:
-        message += next(chunks)
-    if len(message) > size:
-        raise BadMessage("a message that is longer than it announced")
-    return message
+class _Stream:
+    """The framing and the heartbeats of either end. Its threads keep running while the owner computes."""
+
+    def __init__(self) -> None:
+        self._outbox = queue.SimpleQueue[bytes | None]()  # b"" requests a heartbeat, and None ends the stream
+        self._inbox = queue.SimpleQueue[bytes | str]()  # chunks, and then the reason why the stream ended
+        self._ended = threading.Event()
+        self._sends_heartbeats = False
+        self._sent = self._delivered = self._received = 0  # in chunks
+        self._missing_bytes = 0  # of the incoming message
+        self._silent_s = self._stalled_s = 0.0  # since anything arrived, and since a message advanced
+
+    def send(self, message: bytes) -> None:
+        """Queue a message, which must not be empty."""
+        self._outbox.put(message)
+
+    def receive(self, limit: int) -> bytearray:
+        """Wait for the next message.
+
+        Raise Unreachable if nothing ever arrived, PeerLost if the stream ended, and BadMessage above ``limit`` bytes.
+        """
+        first = self._next_chunk()
+        if (size := int.from_bytes(first[:LENGTH_BYTES])) > limit:
+            raise BadMessage(f"a message of {size:,} bytes, which is more than the {limit:,} that this model needs")
+        message = bytearray(first[LENGTH_BYTES:])
+        while len(message) < size:
+            message += self._next_chunk()
+        if len(message) > size:
+            raise BadMessage("a message that is longer than it announced")
+        return message
+
+    def is_open(self) -> bool:
+        return not self._ended.is_set()
+
+    def _next_chunk(self) -> bytes:
+        chunk = self._inbox.get()
+        if isinstance(chunk, str):
+            self._end(chunk)  # for the next call
+            raise (PeerLost if self._received else Unreachable)(chunk)
+        return chunk
+
+    def _end(self, reason: str) -> None:
+        self._ended.set()
+        self._inbox.put(reason)
+
+    def _write(self) -> Iterator[bytes]:
+        for message in iter(self._outbox.get, None):
+            if message:
+                begins = range(0, len(message), CHUNK_BYTES)
+                self._stalled_s = 0
+                self._sent += 1 + len(begins)
+                yield len(message).to_bytes(LENGTH_BYTES)
+                for begin in begins:
+                    yield message[begin : begin + CHUNK_BYTES]
+            elif self._sends_heartbeats:
+                yield self._received.to_bytes(LENGTH_BYTES - 1)
+
+    def _read(self, chunks: Iterator[bytes], call: Any) -> None:
+        _spawn(self._watch, call)
+        try:
+            for chunk in chunks:
+                self._silent_s = 0
+                self._accept(chunk)
+                # Only receive() knows the size limit, so wait for it. That silence is not the peer's fault.
+                while self._inbox.qsize() > READ_AHEAD_CHUNKS and call.is_active():
+                    self._silent_s = 0
+                    time.sleep(0.01)
+        except grpc.RpcError as error:
+            if isinstance(error, grpc.Call):  # only a site gets details
+                self._end(error.details() or "")
+        self._end("the other side closed the connection")
+
+    def _accept(self, chunk: bytes) -> None:
+        if not self._missing_bytes:
+            number = int.from_bytes(chunk[:LENGTH_BYTES])
+            if len(chunk) < LENGTH_BYTES:  # a heartbeat
+                self._sends_heartbeats = True
+                if number > self._delivered:
+                    self._delivered = number
+                    self._stalled_s = 0
+                return
+            self._missing_bytes = LENGTH_BYTES + number
+        self._stalled_s = 0
+        self._missing_bytes -= len(chunk)
+        self._received += 1
+        if not self._missing_bytes:
+            self.send(b"")  # confirm the delivery at once
+        self._inbox.put(chunk)
+
+    def _watch(self, call: Any) -> None:
+        # Count ticks instead of reading a clock, so that a pause of this process is not blamed on the peer.
+        while not self._ended.wait(HEARTBEAT_S):
+            self.send(b"")
+            self._silent_s += HEARTBEAT_S
+            self._stalled_s += HEARTBEAT_S
+            if self._silent_s > SILENCE_S:
+                self._end(f"nothing arrived for {SILENCE_S:g} s")
+                call.cancel()
 
 
-class ServerStream:
+class ServerStream(_Stream):
     """The server's end of one site's stream."""
 
     def __init__(self, chunks: Iterator[bytes], context: Any) -> None:
-        self._chunks, self.is_open, self.close = chunks, context.is_active, context.cancel
+        super().__init__()
+        self.close = context.cancel
         certificate = x509.load_pem_x509_certificate(context.auth_context()["x509_pem_cert"][0])
         self.fingerprint = certificate.fingerprint(hashes.SHA256()).hex()
         self.is_check = ("weft-check", "1") in context.invocation_metadata()
+        self._sends_heartbeats = HEARTBEATS in context.invocation_metadata()
+        self.send(b"")  # the site sends heartbeats once it has received one
+        _spawn(self._read, chunks, context)
 
-    def receive(self, limit: int) -> bytearray:
-        """Return the site's next message. Raise PeerLost if it disconnects, and BadMessage above ``limit`` bytes."""
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a message in either direction is incomplete, and has advanced within ``SILENCE_S``."""
+        is_incomplete = self._missing_bytes > 0 or self._delivered < self._sent
+        return is_incomplete and self._stalled_s <= SILENCE_S and self.is_open()
+
+    def _send_all(self, messages: Iterator[bytes]) -> None:
         try:
-            return _read(self._chunks, limit)
-        except (StopIteration, grpc.RpcError):
-            raise PeerLost("The site disconnected.") from None
+            for message in messages:
+                self.send(message)
+        finally:
+            self._outbox.put(None)
 
 
 @contextlib.contextmanager
@@ -90,13 +198,13 @@ def listen(
 ) -> Iterator[str]:
     """Accept connections from ``sites``, and yield the address.
 
-    ``session`` runs in a thread for each connection, and yields the messages to send.
+    ``session`` runs in a thread for each connection, and yields the messages to send. A yield only queues its message.
     """
 
     def handle(chunks: Iterator[bytes], context: Any) -> Iterator[bytes]:
-        with contextlib.closing(session(ServerStream(chunks, context))) as messages:  # type: ignore[type-var]
-            for message in messages:
-                yield from _chunks(message)
+        stream = ServerStream(chunks, context)
+        _spawn(stream._send_all, session(stream))
+        return stream._write()
 
     trusted = [site.pem for site in sites]
     threads = 4 * len(trusted)  # a site may reconnect before its old connection has timed out
@@ -117,7 +225,7 @@ def listen(
         server.stop(grace=2).wait(5)
 
 
-class ClientStream:
+class ClientStream(_Stream):
     """A site's end of its stream. Use it as a context manager.
 
     Args:
@@ -126,40 +234,21 @@ class ClientStream:
     """
 
     def __init__(self, address: str, identity: Identity, server: Party, proxy: str, is_check: bool = False) -> None:
+        super().__init__()
         if proxy:  # gRPC would let these variables override the explicit proxy
             for name in ("no_proxy", "no_grpc_proxy"):
                 os.environ.pop(name, None)
         credentials = grpc.ssl_channel_credentials(server.pem, identity.key_pem, identity.party.pem)
         options = [*KEEPALIVE, ("grpc.ssl_target_name_override", PARTY_HOST), ("grpc.use_local_subchannel_pool", 1)]
         self._channel = grpc.secure_channel(address, credentials, options + [("grpc.http_proxy", proxy)] * bool(proxy))
-        self._outbox = queue.SimpleQueue[bytes | None]()
-        chunks = (chunk for message in iter(self._outbox.get, None) for chunk in _chunks(message))
         method = self._channel.stream_stream(f"/{SERVICE}/{METHOD}")
-        self._inbox = method(chunks, metadata=[("weft-check", str(int(is_check)))])
-        self._has_received = False
-
-    def send(self, message: bytes) -> None:
-        self._outbox.put(message)
-
-    def receive(self, limit: int) -> bytearray:
-        """Wait for the server's next message. The keepalive pings end the wait if the server is gone.
-
-        Raise Unreachable if the connection never came up, PeerLost if it broke, and BadMessage above ``limit`` bytes.
-        """
-        try:
-            message = _read(self._inbox, limit)
-        except StopIteration:
-            raise PeerLost("the server closed the connection") from None
-        except grpc.RpcError as error:
-            raise (PeerLost if self._has_received else Unreachable)(error.details() or "") from None
-        self._has_received = True
-        return message
+        call = method(self._write(), metadata=[("weft-check", str(int(is_check))), HEARTBEATS])
+        _spawn(self._read, call, call)
 
     def flush(self) -> None:
         """End the stream, and wait briefly until the server has received everything."""
         self._outbox.put(None)
-        with contextlib.suppress(grpc.FutureTimeoutError, grpc.FutureCancelledError):
-            self._inbox.exception(FLUSH_S)
+        self._ended.wait(FLUSH_S)
 
     def __enter__(self) -> ClientStream:
         return self
