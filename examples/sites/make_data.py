@@ -4,8 +4,10 @@ import numpy as np
 from sklearn.datasets import load_breast_cancer
 
 data = load_breast_cancer()
-records = np.random.default_rng(0).permutation(np.column_stack([data.data, 1 - data.target]))
-header = ",".join([*data.feature_names, "malignant"])
+rng = np.random.default_rng(0)
+records = rng.permutation(np.column_stack([np.char.mod("%g", data.data), data.target_names[data.target]]))
+header = [*data.feature_names, "diagnosis"]
 for name, own in zip(("north", "south", "west"), np.split(records, [270, 450])):
-    np.savetxt(f"{name}.csv", own, fmt="%g", delimiter=",", header=header, comments="")
+    table = rng.permutation(np.vstack([header, own]), axis=1)  # each hospital has its own column order
+    np.savetxt(f"{name}.csv", table, fmt="%s", delimiter=",")
     print(f"{name}.csv: {len(own)} records")

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import weft
-from weft.data.shards import Reader, Shards
+from weft.data import Column, Schema, Shards
 
 #: The typical value and the spread of each column. No site can compute pooled statistics, so all use these constants.
 SCALES = {
@@ -21,18 +21,18 @@ SCALES = {
 }
 
 
-def read(path):
+def read(path, schema):
     """Return a table's scaled features (records, columns) and labels (records,)."""
-    table = Shards(path)
-    reader = Reader(table, table.scan())
-    columns = reader.records(np.arange(len(reader)))
+    columns = Shards(path, schema=schema).read()
     features = np.stack([(columns[name] - typical) / spread for name, (typical, spread) in SCALES.items()], 1)
-    return torch.tensor(features).float(), torch.tensor(columns["malignant"]).float()
+    return torch.tensor(features).float(), torch.tensor(columns["diagnosis"]).float()
 
 
 @dataclass
 class Tumors(weft.Task):
     defaults = weft.Defaults(batch=16)
+    # Every site's file must have these columns, in any order. A category is read as its index, so malignant is 1.
+    schema = Schema({**dict.fromkeys(SCALES, float), "diagnosis": Column(categories=["benign", "malignant"])})
 
     csv: str = "*.csv"  # a site names its own file; a simulation reads all of them, in the order of their names
 
@@ -40,7 +40,7 @@ class Tumors(weft.Task):
         return torch.nn.Linear(len(SCALES), 1)
 
     def data(self):
-        tables = [read(path) for path in Shards(self.csv).files()]
+        tables = [read(path, self.schema) for path in Shards(self.csv).files()]
         x, y = (torch.cat(parts) for parts in zip(*tables))
         owners = torch.cat([torch.full_like(labels, k) for k, (_, labels) in enumerate(tables)])
         is_validation = torch.cat([torch.arange(len(labels)) % 5 == 0 for _, labels in tables])

@@ -131,7 +131,7 @@ class ArrayRows:
 
     def take(self, rows: Indices) -> Columns:
         if isinstance(self.columns, dict):
-            return {name: column[rows] for name, column in self.columns.items()}
+            return Lazy(self.columns, lambda name: self.columns[name][rows], len(rows))
         return self.columns[rows]
 
 
@@ -274,7 +274,7 @@ class Lines(Format):
         return part.lines
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> LoadedPart:
-        data = _read_span(file, entry, part)
+        data = read_span(file, entry, part)
         ends = np.flatnonzero(np.frombuffer(data, np.uint8) == NEWLINE) + 1
         if data and not data.endswith(b"\n"):
             ends = np.append(ends, len(data))
@@ -675,7 +675,7 @@ def _offsets(begin: int, counts: list[int], stride: int) -> list[int]:
     return [begin, *(begin + stride * np.cumsum(counts, dtype=np.int64)).tolist()]
 
 
-def _read_span(file: BinaryIO, entry: FileIndex, part: int) -> bytes:
+def read_span(file: BinaryIO, entry: FileIndex, part: int) -> bytes:
     begin, end = entry.cuts[part : part + 2]
     file.seek(begin)
     data = file.read(end - begin)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import glob
 import io
+import json
 import logging
 import os
 import time
@@ -17,6 +18,8 @@ from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import asdict
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -24,10 +27,12 @@ from typing import Any, BinaryIO
 import msgspec
 import numpy as np
 
-from weft.data.formats import BY_SUFFIX, FileIndex, Format, LoadedPart, Scan
+from weft.data.declared_formats import with_schema
+from weft.data.formats import BY_SUFFIX, Csv, FileIndex, Format, JsonLines, LoadedPart, Parquet, Scan
 from weft.data.mirrors import Locations, MirroredFile, Paths, Warn, as_list, scan_copies
 from weft.data.partition import Indices
 from weft.data.remote import absolute, file_size
+from weft.data.schema import Schema
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO
 from weft.data.tables.files import open_file, uncompressed_name
@@ -41,6 +46,20 @@ MB = 1 << 20
 SCAN_THREADS = 8  # each may hold a part in memory and a table on disk
 PROGRESS_FILES = 100  # files between progress messages
 OUTAGE_S = 6 * 3600  # how long a reader waits for an object store
+DECLARATION = "weft.schema"  # the only key of ``Index.schema`` if the table is declared
+
+_collectors: ContextVar[tuple[list[str], ...]] = ContextVar("inferred_tables", default=())
+
+
+@contextmanager
+def inferred_tables() -> Iterator[list[str]]:
+    """Yield a list that collects the path of each table that this thread scans without a schema inside the block."""
+    paths: list[str] = []
+    token = _collectors.set((*_collectors.get(), paths))
+    try:
+        yield paths
+    finally:
+        _collectors.reset(token)
 
 
 class Index(msgspec.Struct, frozen=True):
@@ -98,6 +117,7 @@ class Shards:
             it. The scan reads every copy in full to compare them, unless all are objects with the same ETag.
         format: A format from ``weft.data.formats``. By default, it is chosen by the suffix, such as ``.npy``, ``.csv``,
             ``.parquet``, ``.txt`` or ``.jsonl``.
+        schema: The declared columns of a table. The scan checks every record against it, and infers nothing from them.
         transform: Function that turns one record into an example. The task's ``collate`` batches the examples.
         batch_transform: Function that turns many records into a batch, which is faster than ``transform``. It receives
             an array, a dict of arrays, or an object array of strings.
@@ -126,6 +146,7 @@ class Shards:
         *,
         mirrors: str | Path | Iterable[Paths] | None = None,
         format: Format | None = None,
+        schema: Schema | None = None,
         transform: Callable[[Any], Any] | None = None,
         batch_transform: Callable[[Any], Any] | None = None,
         split: int = 1,
@@ -143,6 +164,9 @@ class Shards:
             raise ConfigError(f"Shards: split={split} is invalid. Use 1 (one shard per file) or more.")
         if not buffer_mb > 0:
             raise ConfigError(f"Shards: buffer_mb={buffer_mb} is invalid. Use a positive number of megabytes.")
+        if not isinstance(schema, Schema | None):
+            raise ConfigError(f"Shards: schema={schema!r} is invalid. Pass a weft.data.Schema.")
+        self.schema = schema
         self.paths = as_list(paths)
         if not self.paths:
             raise ConfigError("Shards: no paths were given. Pass a file, a glob, or a list of them.")
@@ -225,11 +249,41 @@ class Shards:
             schema = scan.schema if schema is None else format.join(schema, scan.schema, (entries[0].path, path))
             entries.append(entry)
         assert schema is not None
+        if self.schema:
+            schema = {DECLARATION: self._declaration()}
+        elif isinstance(format, Csv | Parquet):  # in Parquet, one null turns a column of integers into floats
+            for collected in _collectors.get():
+                collected += sorted(set(paths) - set(collected))
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
             others = f", and neither does any other of the {len(paths)} files" if len(paths) > 1 else ""
             raise DataError(f"{paths[0]} contains no records{others}. Check that the paths point to the right files.")
         return index
+
+    def read(self) -> Columns:
+        """Scan the files and load all their records into memory.
+
+        Returns:
+            A dict with an array for each column of a table, or one array for other formats.
+
+        Raises:
+            DataError: As in ``scan``.
+            ConfigError: If there is a transform, which applies only to streamed records.
+
+        Example:
+            >>> ages = Shards("patients.csv", schema=Schema({"age": float})).read()["age"]
+        """
+        if self.transform or self.batch_transform:
+            raise ConfigError("Shards: read() does not apply transforms. Remove the transform, and call it yourself.")
+        reader = Reader(self, self.scan())
+        return reader.records(np.arange(len(reader)))
+
+    def _declaration(self) -> str | None:
+        """Serialize the schema and the options, which together determine how a declared table is read."""
+        return json.dumps([asdict(self.schema), self._options], default=str) if self.schema else None
+
+    def _with_schema(self, format: Format) -> Format:
+        return with_schema(format, self.schema) if self.schema else format
 
     def _scan_file(self, path: str) -> tuple[str, Scan, FileIndex]:
         with open_file(path) as file:
@@ -241,7 +295,7 @@ class Shards:
         most = max(1, self.buffer_bytes // GROUP)
         # Aim for two parts per shard, so that there are enough wherever the record boundaries fall.
         part_bytes = max(1, min(most, file_size(file) // (2 * self.split)))
-        return self._format([path]).scan(file, path, part_bytes, most)
+        return self._with_schema(self._format([path])).scan(file, path, part_bytes, most)
 
     def same(self, known: Index, warn: Warn = warnings.warn) -> Index:
         """Check that an index from an earlier ``scan`` is still valid, without scanning again.
@@ -255,8 +309,13 @@ class Shards:
 
         Raises:
             DataError: If a file was added, removed or modified.
-            ConfigError: If ``split``, ``buffer_mb`` or a table option has changed, or if mirrors were added.
+            ConfigError: If ``split``, ``buffer_mb``, the schema or an option has changed, or if mirrors were added.
         """
+        if known.schema.get(DECLARATION) != self._declaration():
+            raise ConfigError(
+                "Shards: schema= or a table option differs from the one that the run started with, which would change "
+                "the meaning of its records. Restore it, or start a new run."
+            )
         if self.locations and not known.has_checksums:
             raise ConfigError(
                 "Shards: mirrors cannot be added to a run that started without them, because it has no checksums to "
@@ -354,8 +413,11 @@ class Reader:
         self._failed: set[str] = set()
         if index.has_checksums and shards.format is None:  # the first copy of a ZIP archive may not be readable
             self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._options)
+            if shards.schema and index.format == JsonLines.name:  # it shares its name with plain lines
+                self.format = JsonLines()
         else:
             self.format = shards._format([file.path for file in index.files])
+        self.format = shards._with_schema(self.format)
         self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) index of each part's first record
         self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
         self._blocks: OrderedDict[int, LoadedPart] = OrderedDict()  # most recently used last

@@ -116,6 +116,7 @@ def identify(
     encoding: str = AUTO,
     sheet: str = "",
     cure: str = "Use a text file, or save this file as text.",
+    by_first_line: bool = False,
 ) -> Content:
     """Detect the compression, encoding and line endings of a file.
 
@@ -126,6 +127,7 @@ def identify(
             indicate UTF-16 or UTF-32.
         sheet: Name of the sheet to read from a spreadsheet.
         cure: Advice to append to the error for a binary file. An empty string disables the check for binary files.
+        by_first_line: Whether only the first line determines the encoding and the line endings.
 
     Raises:
         DataError: If the file is empty, corrupt or binary.
@@ -147,12 +149,14 @@ def identify(
         head = next(_unpacked(file, path, packed), b"")
     if not head:
         raise DataError(f"{path} is empty after decompression. Check the program that wrote it.")
-    found = marked_encoding(head) if encoding == AUTO else unless_utf8(encoding)
+    found = marked_encoding(head[:4] if by_first_line else head) if encoding == AUTO else unless_utf8(encoding)
     if encoding != AUTO and found and not found.startswith("utf") and is_surely_utf8(head):
         raise ConfigError(f"{path} is UTF-8, and encoding={encoding} would garble its text. Remove the option.")
     text = head.decode(found, "replace").encode() if found else head
     if cure:
         _check_is_text(text, path, cure)
+    if by_first_line:
+        return Content(packed, found, returns=bool(re.match(rb"[^\r\n]*\r+[^\r\n]", text)))
     return Content(packed, found, _ends_with_returns(text))
 
 
@@ -377,7 +381,7 @@ def _sheet_as_csv(file: BinaryIO, path: str, sheet: str) -> Iterator[bytes]:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for row in _workbook(file, path).get_sheet_by_name(sheet).to_python(skip_empty_area=False):
-        cells = [_cell(value) for value in row]
+        cells = [cell_text(value) for value in row]
         # match how spreadsheet programs export blank rows
         writer.writerow(cells if any(cells) or len(cells) > 1 else [])
         if text.tell() > CHUNK:
@@ -388,20 +392,20 @@ def _sheet_as_csv(file: BinaryIO, path: str, sheet: str) -> Iterator[bytes]:
 
 
 @functools.singledispatch
-def _cell(value: Any) -> str:
+def cell_text(value: Any) -> str:
     return str(value)
 
 
-@_cell.register
+@cell_text.register
 def _(value: float) -> str:
     return str(int(value)) if value.is_integer() and abs(value) < 2**53 else repr(value)
 
 
-@_cell.register
+@cell_text.register
 def _(value: bool) -> str:
     return "true" if value else "false"
 
 
-@_cell.register
+@cell_text.register
 def _(value: datetime.datetime) -> str:
     return value.isoformat(" ")

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, BinaryIO, NamedTuple
+from unicodedata import normalize
 
 import msgspec
 import numpy as np
@@ -186,6 +187,38 @@ def detect_format(
     return TableFormat(
         path, columns, separator, decimal, begin, end, doubts, bool(names), len(body), _is_spaced(rows, separator)
     )
+
+
+def declared_format(file: BinaryIO, path: str, options: TableOptions, names: list[str], most: int) -> TableFormat:
+    """Return the layout of a table that has the columns ``names``, from its header and ``options`` alone.
+
+    The header is the first row that has all the names. The decimal mark stays ``AUTO`` if it could be a comma.
+    ``most`` is the size limit of a record, in bytes.
+    """
+    separators = [options.separator]
+    if options.separator == AUTO:
+        separators = sorted(SEPARATORS, key=lambda separator: separator == options.decimal)
+    if options.header == "no":
+        columns = names
+        separator = separators[0]
+        begin = text_start(file)
+    else:
+        candidates = (
+            (split(normalize("NFC", row.text), separator), separator, row.end)
+            for row in _first_rows(file, path, max(most, MAX_LINE_BYTES))
+            if options.header in (AUTO, str(row.line))
+            for separator in separators
+        )
+        columns, separator, begin = max(candidates, key=lambda one: len({*one[0]} & {*names}), default=([], "", 0))
+    for name in names:
+        if columns.count(name) != 1:
+            raise DataError(
+                f"{path} has {columns.count(name) or 'no'} columns named {name!r}, but the schema declares one. Its "
+                f"header is {shortened(str(columns), 200)}. Fix the header, or set header=, separator= or encoding=."
+            )
+    decimal = "." if options.decimal == AUTO and separator == "," else options.decimal
+    end = _end(file, path, begin, separator, [], options.footer)
+    return TableFormat(path, columns, separator, decimal, begin, end)
 
 
 def _kinds(rows: list[list[str]], width: int) -> list[str]:
@@ -493,8 +526,10 @@ def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
 
     Returns:
         True if it has a word such as "Total" in a number or date column, False if it is an ordinary record, and None if
-        it is ambiguous.
+        it is ambiguous. Without ``kinds``, a line is ambiguous if it starts with such a word, and a record otherwise.
     """
+    if not kinds:
+        return None if _is_total_label(next(filter(None, split(text, separator)), "")) else False
     if text.count('"') % 2:
         return False
     cells = split(text, separator)[: len(kinds)]
