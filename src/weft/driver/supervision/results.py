@@ -39,6 +39,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         ended_early=totals.ended_early,
         epsilon=privacy.get("epsilon"),
         privacy=privacy.get("text", ""),
+        participation=totals.latest_values.get("participation", {}).get("updates", {}),
     )
 
 
@@ -53,7 +54,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         servers=sum(role.count for role in prepared.pattern.roles(config.workers) if role.name != "worker"),
         batch=config.batch,
         pattern=config.pattern,
-        patterns=registry.PATTERNS,
+        patterns=() if getattr(prepared.pattern, "protection", "") else registry.PATTERNS,  # no other one has privacy
         balance=config.balance,
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
         can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),

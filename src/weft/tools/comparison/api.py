@@ -18,7 +18,7 @@ from weft.machine.resource_limits import usable_cores
 from weft.scripts.launch.trials import is_script, reject_task_settings
 from weft.settings.run_settings import DEFAULTS
 from weft.tools.comparison.checks import MBIT, add_own_measurements, check_predictions
-from weft.tools.comparison.entries import ALL, BASELINE, Entry, parse_entries
+from weft.tools.comparison.entries import ALL, BASELINE, Entry, parse_entries, protection_of
 from weft.tools.comparison.folder import make_folder, open_folder, save
 from weft.tools.comparison.goal import parse_target
 from weft.tools.comparison.local import OnHosts
@@ -89,7 +89,8 @@ def compare(
         max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
         checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
             if this machine cannot create network namespaces.
-        baseline: Whether to also train in a single process, and report each pattern's speedup over that.
+        baseline: Whether to also train in a single process, and report each pattern's speedup over that. A
+            comparison with ``privacy`` or ``secure`` has no baseline.
         run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
         watcher: Receives progress callbacks.
         interrupts: The signal handler to use instead of a new one.
@@ -152,7 +153,8 @@ def compare(
     code = code_of(task, of_script)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
-    entries += [Entry(BASELINE, "allreduce", {})] * (baseline and workers > 1)
+    if baseline and workers > 1 and not protection_of(*entries):
+        entries.append(Entry(BASELINE, "allreduce", {}))
     asked = ComparisonRequest(
         name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default
     )

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from weft.errors import ConfigError
 from weft.patterns import registry
 from weft.settings.options import parse_assignments
+from weft.tools.protection import strongest_protection
 
 ALL = "all"
 BASELINE = "one process"
@@ -45,7 +46,13 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
     for k, entry in enumerate(entries):
         if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
             raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
-    return entries
+    needed = protection_of(*entries)
+    why = f"it lacks the option {needed}, which another entry asks for. Set it too, or compare this entry separately"
+    return [entry if protection_of(entry) == needed else entry._replace(refusal=why) for entry in entries]
+
+
+def protection_of(*entries: Entry) -> str:
+    return strongest_protection(*(registry.build(each.pattern, each.options) for each in entries if each.options))
 
 
 def parse_entry(text: str) -> Entry:

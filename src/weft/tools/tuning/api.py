@@ -25,7 +25,7 @@ from weft.scripts.launch.trials import is_script
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import Definition, StudyRequest
 from weft.tools.tuning.importance import importance
-from weft.tools.tuning.preflight import count_gpus, define
+from weft.tools.tuning.preflight import check_protection, count_gpus, define
 from weft.tools.tuning.request import arguments_of, flat_options, name_task
 from weft.tools.tuning.resources import Resources, gpu_names
 from weft.tools.tuning.results import Study
@@ -148,6 +148,7 @@ def tune(
             definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
             check_none_accepted(definition.space, space or {})
         if not show:
+            check_protection(definition)
             definition = _join(storage, definition, request, counts)
             with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
                 gpus = gpu_names(runners[0].submit(count_gpus).result())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 import msgspec
 
@@ -14,8 +15,10 @@ from weft.driver.planning.prepare import prepare
 from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
 from weft.job.references import make_task_ref
 from weft.job.task_loading import load_class, load_task
-from weft.patterns.registry import PATTERNS
+from weft.patterns.registry import PATTERNS, build
 from weft.report.exporters import SilentObserver
+from weft.settings.options import parse_assignments
+from weft.tools.protection import strongest_protection
 from weft.tools.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
 from weft.tools.tuning.goals import BYTES, parse_goals
 from weft.tools.tuning.halving import BRACKET
@@ -119,6 +122,23 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
     call(
         session, SilentObserver(), f"{__name__}:build_tasks", {"groups": msgspec.to_builtins(groups)}, "as it was built"
     )
+
+
+def check_protection(definition: Definition) -> None:
+    """Raise ConfigError if only some trials would be private. The others would expose the data, and usually win."""
+    patterns = []
+    for dimension in definition.space:
+        for value in dimension.extremes:
+            for point in points(definition.space, {dimension.name: value}):
+                run = definition.arguments(point)
+                with suppress(ConfigError):  # such a trial never trains
+                    options = parse_assignments(run.pattern_options, "pattern")
+                    patterns.append(build(run.settings.get("pattern", DEFAULT_PATTERN), options))
+    if len(set(map(strongest_protection, patterns))) > 1:
+        raise ConfigError(
+            f"Only some trials would have the option {strongest_protection(*patterns)}, so the others would train "
+            "without that protection. Remove the patterns and values that lack it from the search space."
+        )
 
 
 def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:

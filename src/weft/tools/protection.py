@@ -1,0 +1,10 @@
+"""The privacy that all runs of a comparison or a study must have, so that none of them exposes the data."""
+
+from __future__ import annotations
+
+from weft.patterns.base import Pattern
+
+
+def strongest_protection(*patterns: Pattern) -> str:
+    """Return "privacy" if one of the patterns has that option on, or else "secure" if one has that, or else ""."""
+    return next((name for name in ("privacy", "secure") for each in patterns if getattr(each, name, None)), "")
