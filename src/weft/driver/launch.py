@@ -250,7 +250,7 @@ def train(
         folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))
         folder.write_config(prepared.config)
         folder.write(PLAN, prepared.plan)
-        if prepared.facts.indexes:
+        if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
             folder.write(DATA, prepared.facts.indexes)
         return supervise(prepared, folder, session, observers, interrupts, found, previous)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 import numpy as np
 from msgspec.structs import replace
 
@@ -11,7 +13,7 @@ from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, Cli
 from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
-from weft.patterns.preflight.private_data import mixes_examples
+from weft.patterns.preflight.private_data import ProbeLoader, mixes_examples
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -54,7 +56,10 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
             warnings.append(IGNORED_WEIGHTS)
         facts = replace(facts, notes={}, warnings=warnings)  # the notes are computed from the data
-    if pattern.privacy.level == "example":
+        # The exact size would reveal the length of the longest example in the trial batch.
+        facts = replace(facts, activation_bytes=2 ** facts.activation_bytes.bit_length() // 2)
+    # Code that draws random numbers for a whole batch could mix its examples only now and then.
+    if pattern.privacy.level == "example" and not cast(ProbeLoader, tried.load).is_random():
         method = fastest_method(task, model, tried.load, facts.train_examples or 0)
         found = replace(found, per_example_method=method)
     played = pattern.rounds * pattern.clients_per_round(pattern.clients)
@@ -71,9 +76,12 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
 def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> None:
     """Raise Incompatible if data could influence training other than through the clipped gradients or updates."""
     task, model, name = tried.task, tried.model, type(tried.task).__name__
+    load = cast(ProbeLoader, tried.load)
+    generators = set(map(id, load.generators))  # training reseeds them for every batch
     before = AttributeState(task, model)
     task.loss(model, tried.batch(max(2, tried.config.batch - 1)))
-    if path := facts.side_effects.carries_data or next(iter(before.changed()), ""):
+    changed = (each.path for each in before.places() if id(each.value) not in generators)
+    if path := facts.side_effects.carries_data or next(changed, ""):
         raise Incompatible(
             f"privacy={pattern.privacy} is not supported, because {name}.loss changes {path}, which could carry data "
             "from one call to the next without noise. Make the loss free of side effects."
@@ -81,11 +89,12 @@ def check_for_privacy(pattern: Federated, tried: TriedTask, facts: Facts) -> Non
     if pattern.privacy.level != "example":
         return
     examples = facts.train_examples or 0
-    if mixes_examples(task, model, tried.load, examples):
+    if mixes_examples(task, model, load, examples):
         raise Incompatible(
-            f"privacy=example computes a gradient for each example separately, but {name}.loss mixes the examples of "
-            "a batch, as BatchNorm, mixup and in-batch negatives do. Make it a mean of per-example losses, or use "
-            "privacy=client."
+            f"privacy=example computes a gradient for each example separately, but {name}.loss or collate mixes the "
+            "examples of a batch, as BatchNorm, mixup and in-batch negatives do. Make the loss a mean of per-example "
+            "losses, or use privacy=client. If it is a mean over tokens or pixels, return their count from "
+            "num_examples."
         )
     try:
         ClippedGradients(task, model, tried.load, 1.0)(np.arange(min(examples, PROBE_EXAMPLES)))

@@ -46,6 +46,7 @@ from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.patterns.training.client_data import clients_of, validation_indices
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import Replica
+from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.update import Dense, Update
 from weft.privacy.secure_sum.server import RoundAbandoned
 
@@ -226,6 +227,7 @@ class FederatedReplica(Replica):
         # Add the noise for client-level privacy.
         if self.budget is not None and self.pattern.privacy.level == "client":
             self.server.sum.weight = 0.0
+            seed_everything(self.step_seed + self.step)  # a saved generator would identify the last sampled client
             if self.ctx.rank == 0:  # the exchange adds up the workers' sums, so only one may contain noise
                 mechanism = mechanism_of(self.budget.plan_of(0))
                 self.server.add_noise(mechanism, len(self.clients))

@@ -104,8 +104,9 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
     notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
     if again := count_leaked(train, test):
+        count = "Some" if pattern.workload.has_private_data else again
         notes.append(
-            f"{again} of {num_test} validation examples are also in the training set, so the metrics partly measure "
+            f"{count} of {num_test} validation examples are also in the training set, so the metrics partly measure "
             f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
         )
     return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged, warnings)
@@ -142,6 +143,8 @@ def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern,
     assert pattern.workload.num_clients is not None
     if not (warning := small_clients_warning(data.train, task, config, pattern.workload.num_clients, least)):
         return data
+    if pattern.workload.has_private_data:  # do not name them
+        warning = "Clients with a single example are excluded, because BatchNorm cannot normalize it. Use GroupNorm."
     clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
     return data._replace(clients=clients, evaluated_clients=judged, warnings=[*data.warnings, warning])
 

@@ -52,7 +52,7 @@ from weft.patterns.preflight.optimizer import (
     momentum_before,
     monitored_metric,
 )
-from weft.patterns.preflight.private_data import carried_data
+from weft.patterns.preflight.private_data import ProbeLoader, carried_data
 from weft.patterns.preflight.step_cost import is_light, measure_step_cost
 from weft.patterns.preflight.trial_optimizer import TrialOptimizer
 from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
@@ -217,6 +217,11 @@ def collect_facts(
         )
     about_loss, source = "", probe_source(data, batches)
     checks = not is_checked or pattern.workload.has_private_data
+    is_random = False
+    if pattern.workload.has_private_data:
+        probe = ProbeLoader(data.train, task, device, casting)
+        source = probe_source(data, probe)
+        is_random = probe.is_random()  # a batch then differs from its parts, whatever the loss is
     # The privacy guarantee relies on these checks, so a small batch does not weaken them.
     limit = MAX_PROBE if pattern.workload.has_private_data else microbatch
     cores = max(1.0, usable_cores() / config.threads)
@@ -226,7 +231,8 @@ def collect_facts(
         stack.callback(torch.set_num_threads, threads)
         torch.set_num_threads(threads * (1 + beside))
     # Clients are weighted by num_examples too.
-    if checks and (pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None):
+    is_split = pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
+    if checks and is_split and not is_random:
         about_loss = loss_weighting_warning(task, model, *source, data.train, limit, autocast)
         if not (step.side_effects.writes_parameter or hooked_parameter(model)):
             about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes, limit, about_loss)

@@ -110,6 +110,15 @@ def random_state(params: Iterable[torch.Tensor]) -> Hashable:
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
+def seed_generator(generator: Any, seed: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    else:
+        generator.seed(seed % 2**32)
+
+
 def generator_state(generator: Any) -> str:
     """Return the state of a generator of one of the types in ``GENERATORS``, as JSON."""
     if isinstance(generator, torch.Generator):

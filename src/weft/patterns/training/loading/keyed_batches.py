@@ -5,15 +5,18 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
 from weft.patterns.context import Context
 from weft.patterns.training.batches import BatchLoader
-from weft.patterns.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu
+from weft.patterns.training.loading.dataset_state import DatasetState
+from weft.patterns.training.rng_state import GENERATORS, cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_generator
 
 
 class KeyedBatchLoader(BatchLoader):
@@ -66,8 +69,24 @@ class PrivateBatchLoader(BatchLoader):
 
     def load(self, indices: Indices) -> Any:
         with preserve_cpu_rng():
-            seed_cpu(secrets.randbits(63))
+            self.seed(secrets.randbits(63))
             return super().load(indices)
+
+    def seed(self, seed: int) -> None:
+        for number, generator in enumerate(self.generators):
+            seed_generator(generator, key_int(seed, number))
+        seed_cpu(seed)
+
+    @cached_property
+    def generators(self) -> list[Any]:
+        """The generators that the dataset and ``collate`` keep for themselves."""
+        super().load(np.arange(min(2, len(self.dataset))))  # the first batch may create them
+        found = DatasetState(dataset=self.dataset, collate=self.collate).references()
+        return [
+            value
+            for _, _, value in found.values()
+            if isinstance(value, GENERATORS) and not isinstance(value, secrets.SystemRandom)
+        ]
 
 
 def make_batch_loader(dataset: Any, ctx: Context, name: str) -> BatchLoader:
