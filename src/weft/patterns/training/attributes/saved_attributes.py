@@ -29,8 +29,6 @@ class SavedAttributes:
         self.attributes.load(saved or {})
 
     def state(self) -> dict[str, Any]:
-        if self.ctx.pattern.workload.has_private_data:  # attributes may hold examples, or show how many were sampled
-            return {}
         state, lost = self.attributes.state()
         if self.ctx.rank == 0 and self.was_reset and state:
             self.ctx.emit("warning", text=reset_state_warning(self.attributes.changed()))
