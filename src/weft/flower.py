@@ -232,6 +232,8 @@ class _Server:
         # Save and evaluate the final model.
         safetensors.torch.save_model(federation.model, str(path))
         self._log(federation.evaluate(self._ask, sorted(self.nodes)))
+        self._ask(federation.final_requests(self.nodes), 0)
+        log.info(sanitize(f"updates used: {dict(federation.updates)}"))
         log.info(f"saved the model to {path}")
 
     def _log(self, metrics: Mapping[str, float]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, fields, is_dataclass
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
@@ -104,6 +104,9 @@ class Task(ABC):
     #: compute anything from several examples, such as a mean for standardization or a vocabulary. Use public constants
     #: instead.
     private_data: ClassVar[bool] = False
+    #: Attributes that may differ between real sites, such as "patients" or "model.scale". Weft refuses a site if any
+    #: other list of names, vocabulary or setting of the model differs.
+    local_attributes: ClassVar[Collection[str]] = ()
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()

@@ -15,7 +15,7 @@ from tests.support.sites import NAMES, Clinic
 from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 
-from weft import Federated, Privacy
+from weft import Federated, Privacy, Secure
 from weft.errors import ConfigError, RunFolderError
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import MaskedInput, Unmasking
@@ -93,9 +93,11 @@ def test_a_forbidden_tensor_or_metric_never_leaves_the_site(consortium, options)
             ({"privacy_epsilon": 2}, private(2.1), "exceeds the site's budget of 2"),
             ({"privacy_epsilon": 2, "privacy_delta": 1e-7}, private(2), "at delta 1e-07"),
             ({"secure_threshold": 3}, Federated(rounds=1), "demands secure aggregation"),
-            ({"secure_threshold": 3}, Federated(rounds=1, secure=True), "at least 3 sites"),
+            ({"secure_threshold": 3}, Federated(rounds=1, secure=Secure(True, 2)), "at least 3 sites"),
+            ({"min_update_examples": 17}, Federated(rounds=1, local_steps=1), "at least 17 different examples"),
+            ({"min_update_examples": 26}, Federated(rounds=1, local_epochs=9), "at least 26 different examples"),
             ({"task_options": {"width": 9}}, Federated(rounds=1), "'0.weight' is trainable float64 (9, 6) at the site"),
-            ({"task_options": {"dropout": 0.5}}, Federated(rounds=1), "layers or optimizer differ"),
+            ({"task_options": {"dropout": 0.5}}, Federated(rounds=1), "differs from the server in model.3.p."),
             ({"task_options": {"fails": True}}, Federated(rounds=1), "The details stay there"),
             ({"withhold_tensors": ["0.wieght"]}, Federated(rounds=1), "The details stay there"),
         ]
@@ -156,7 +158,7 @@ def test_a_repeated_request_spends_nothing_and_the_budget_outlives_the_run(conso
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("secure", [False, True])
+@pytest.mark.parametrize("secure", [False, Secure(True, 2)])
 def test_the_server_adds_client_level_noise_once_and_ignores_who_replied(consortium, secure):
     server = consortium.serve(Federated(rounds=1, sample=2, privacy=Privacy("client", clip=1e-3), secure=secure))
     before = consortium.train(0)
@@ -212,7 +214,7 @@ def test_a_round_without_a_quorum_leaves_the_model_unchanged(consortium):
 
 @pytest.mark.full
 def test_a_site_unmasks_a_round_for_one_set_of_survivors_only(consortium):
-    pattern = Federated(rounds=1, secure=True)
+    pattern = Federated(rounds=1, secure=Secure(True, 2))
     consortium.serve(pattern)
     consortium.train(1)
     consortium.start_site("east")

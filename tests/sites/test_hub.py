@@ -5,16 +5,20 @@ from __future__ import annotations
 import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from tests.support.sites import NAMES
 
 from weft import Federated
-from weft.comm.grpc_stream import CHUNK_BYTES, ClientStream, listen
+from weft.comm.grpc_stream import CHUNK_BYTES, ClientStream, ServerStream, listen
 from weft.comm.identity import Identity
+from weft.resilience.scoreboard import Criterion, Scoreboard
 from weft.sites import messages
 from weft.sites.hub import Hub
-from weft.sites.messages import Answer, Evaluate, Finish, Metrics, Ready, Update
+from weft.sites.messages import Answer, Done, Evaluate, Finish, Metrics, Ready, Update
+from weft.sites.server import ServedRun
 
 LIMIT, TIMEOUT_S = 1 << 30, 60
 
@@ -77,7 +81,7 @@ def test_malformed_and_oversized_answers_are_dropped_and_the_others_count(served
         receive(connection)
     east.send(b"\xc1")
     north.send(bytes(messages.size_limit(served.hub.federation.offer) + 1))
-    send(west, Metrics({}, 1))
+    send(west, Metrics({}))
     assert list(asked.result()) == ["west"]
     assert "Dropped the answer of site east, which sent a malformed message." in served.texts
     assert any("site north, which sent a message of" in text for text in served.texts)
@@ -100,16 +104,16 @@ def test_a_round_waits_for_a_crashed_site_only_if_it_is_needed(served):
     east, west = served.join("east"), served.join("west")
     asked = served.ask(["east", "west"], b"model", needed=2)
     receive(east), receive(west)
-    send(west, Metrics({}, 1))
+    send(west, Metrics({}))
     east.__exit__()
     east = served.join("east", wait=False)
     assert receive(east).tensors == b"model"
-    send(east, Metrics({}, 1))
+    send(east, Metrics({}))
     assert asked.result().keys() == {"east", "west"}
 
     asked = served.ask(["east", "west"], needed=1)
     east.__exit__()
-    receive(west), send(west, Metrics({}, 1))
+    receive(west), send(west, Metrics({}))
     assert asked.result().keys() == {"west"}
     assert not any("No answer" in text for text in served.texts)
 
@@ -132,3 +136,58 @@ def test_a_site_that_is_removed_while_it_checks_the_offer_is_not_admitted(served
     served.hub.wait_for(lambda: ["east"] * (not any("not admitted" in text for text in served.texts)), TIMEOUT_S)
     assert "no longer in the server's roster" in receive(east).error
     assert not served.hub.sessions
+
+
+@pytest.mark.full
+def test_the_timeout_pauses_while_a_message_makes_progress(served):
+    east = served.join("east")
+    served.hub.timeout_s = 0.3
+    with mock.patch.object(ServerStream, "is_transferring", True):
+        asked = served.ask(["east"])
+        with pytest.raises(TimeoutError):
+            asked.result(1)
+        send(east, Metrics({}))
+        assert list(asked.result(TIMEOUT_S)) == ["east"]
+
+
+@pytest.mark.full
+def test_a_busy_site_and_a_reconnecting_site_learn_that_the_run_has_ended(served):
+    east = served.join("east")
+    served.join("west").__exit__()
+    served.hub.timeout_s = 0.01
+    assert served.ask(["east"]).result() == {}
+    finished = served.pool.submit(served.hub.finish, TIMEOUT_S)
+    west = served.join("west", wait=False)
+    send(east, Update(0, receive(east).tensors))
+    for connection in (west, east):
+        assert receive(connection) == Finish()
+        assert not finished.done()
+        send(connection, Done())
+    finished.result(TIMEOUT_S)
+    assert not any("not confirmed" in text for text in served.texts)
+
+
+def test_early_stopping_compares_only_evaluations_of_the_same_sites(consortium):
+    server = consortium.make_server(Federated(rounds=9))
+    for name in NAMES:
+        server.admit(name, Answer(Ready(10, 1.0, [], [], False, {"loss": ["loss"]}, {"loss": ()})))
+    criterion = Criterion("loss", "min", patience=2)
+    board = Scoreboard(criterion, criterion, every=1, total_steps=9)
+    hub = Hub(server, TIMEOUT_S, mock.Mock(), lambda: False)
+    ctx = mock.Mock(scoreboard=board, resume=None, facts=SimpleNamespace(schedule_metric=""))
+    run = ServedRun(ctx, server.pattern, server, hub)
+
+    def evaluate(**losses):
+        server.round += 1
+        hub.ask = mock.Mock(return_value={name: Answer(Metrics({"loss": [x, 1]})) for name, x in losses.items()})
+        board.scores = board.after(server.round, run.safe_point(None).evaluate())
+        return board.scores.best.step, board.scores.waited
+
+    assert evaluate(east=1, north=1) == (1, 0)
+    assert evaluate(east=1, north=1, west=7) == (2, 0)  # a hard site joins
+    assert evaluate(east=1, north=1) == (2, 0)
+    assert "lacks west. --keep-best" in consortium.warnings[-1]
+    assert evaluate(west=7) == (2, 0)
+    assert evaluate(east=1, north=1, west=8) == (2, 1)
+    (consortium.folder / "east.key.pub").unlink()
+    assert evaluate(north=1, west=8) == (6, 0)

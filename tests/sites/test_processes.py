@@ -162,7 +162,7 @@ def test_isolated_sites_match_the_simulation(parties, secure):
             *(("-o", "secure=true", "-o", "secure.threshold=3") if secure else ("--quorum", "3")), host=server
         )
         for name, host in zip(SITES, others):
-            parties.start(name, "site", parties.site_file(name), host=host)
+            parties.start(name, "site", parties.site_file(name, model_dir="models"), host=host)
         simulated = parties.simulate()
         parties.finish()
 
@@ -172,7 +172,11 @@ def test_isolated_sites_match_the_simulation(parties, secure):
     else:
         assert distance(found, expected) < 1e-9
     result = json.loads((parties.run / "result.json").read_text())
-    assert result["loss"] == pytest.approx(simulated.loss, rel=1e-5)
+    assert result["loss"] == pytest.approx(simulated.loss, rel=1e-5 if secure else 1e-9)
+    assert result["participation"] == dict.fromkeys(SITES, ROUNDS)
+    assert "cannot verify" not in parties.log("server")
+    (saved,) = (parties.root / "west" / "models").iterdir()
+    assert distance(safetensors.torch.load_file(saved), found) == 0
 
     weft_command("report", str(parties.run), check=True)
     assert "updates used" in (parties.run / "report.html").read_text()

@@ -13,6 +13,7 @@ import weft
 from weft.comm.identity import Party, read_roster
 from weft.comm.tls import make_key
 from weft.sites import messages
+from weft.sites.encodings import UNVERIFIED
 from weft.sites.federation import Federation
 from weft.sites.site import Site
 from weft.sites.site_file import SiteFile
@@ -64,21 +65,35 @@ class Consortium(contextlib.ExitStack):
     def __init__(self, folder: Path):
         super().__init__()
         self.folder, self.sites, self.warnings, self.sent = folder, {}, [], []
+        self.logs = {name: [] for name in NAMES}
+        self.notices = []  # the warning that every task without a schema gets
         self.change = lambda name, answer: answer
         for name in (*NAMES, "server"):
             make_key(folder / f"{name}.key", name)
         self.roster = read_roster(folder, Party.read(folder / "server.key"))
 
     def start_site(self, name, task_options=(), **rules):
+        self._start(name, TASK, {"site": NAMES.index(name)} | dict(task_options), rules)
+
+    def start_hospital(self, name, task, **rules):
+        self._start(name, f"{task.__module__}:{task.__name__}", {"files": str(self.folder / name)}, rules)
+
+    def log(self, name):
+        return "\n".join(self.logs[name])
+
+    def _warn(self, text):
+        (self.notices if text == UNVERIFIED else self.warnings).append(text)
+
+    def _start(self, name, task, task_options, rules):
         if name in self.sites:
             self.sites[name].close()
         paths = {"key": f"{name}.key", "server_key": "server.key.pub", "roster": "", "state": f"{name}.state"}
         paths = {key: str(self.folder / path) for key, path in paths.items()}
-        file = SiteFile(TASK, {"site": NAMES.index(name)} | dict(task_options), **paths | rules)
-        self.sites[name] = self.enter_context(contextlib.closing(Site(file, lambda line: None)))
+        file = SiteFile(task, task_options, **paths | rules)
+        self.sites[name] = self.enter_context(contextlib.closing(Site(file, self.logs[name].append)))
 
-    def make_server(self, pattern, task=None, run="run 1"):
-        settings = {"batch": 16, "seed": 3, "dtype": "float64", "warn": self.warnings.append, "roster": self.roster}
+    def make_server(self, pattern, task=None, run="run 1", **changes):
+        settings = {"batch": 16, "seed": 3, "dtype": "float64", "warn": self._warn, "roster": self.roster} | changes
         self.server = Federation(task or Clinic(), pattern, NAMES, run=run, **settings)
         return self.server
 

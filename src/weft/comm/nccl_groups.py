@@ -95,7 +95,7 @@ def _observed(
         bound = signature.bind(*args, **kwargs).arguments
         *outputs, name = [name for name, value in bound.items() if isinstance(value, Tensor)]
         given, group = bound[name], (bound["mesh"], bound["mesh_dim"]) if "mesh" in bound else bound.get("group")
-        group = funcol._resolve_group(group or dist.group.WORLD)
+        group = funcol._resolve_group(cast(Any, group or dist.group.WORLD))
         group = _resolve_process_group(cast(Any, group)) if isinstance(group, str) else group
         link = links.get(tuple(dist.get_process_group_ranks(group)))  # None for a group that a script created
         if link is None or given.is_meta or is_fake(given):  # DTensor infers shapes with fake tensors

@@ -411,6 +411,7 @@ class Reader:
         self.index = index
         self.warn = warn
         self._failed: set[str] = set()
+        self._cached_parts = GROUP
         if index.has_checksums and shards.format is None:  # the first copy of a ZIP archive may not be readable
             self.format = next(one for one in BY_SUFFIX.values() if one.name == index.format).options(shards._options)
             if shards.schema and index.format == JsonLines.name:  # it shares its name with plain lines
@@ -422,6 +423,17 @@ class Reader:
         self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
         self._blocks: OrderedDict[int, LoadedPart] = OrderedDict()  # most recently used last
         self._unpacked: dict[tuple[int, str], BinaryIO] = {}  # keyed by PID, because forks would share the file offset
+
+    def for_random_access(self) -> Reader:
+        """Keep all parts in memory, and return ``self``. Raise ConfigError if the files exceed the buffer."""
+        nbytes = sum(file.size for file in self.index.files)
+        if nbytes > self.shards.buffer_bytes:
+            raise ConfigError(
+                f"{self.shards} is larger than its buffer, but federated clients read their examples in random order. "
+                f"Set buffer_mb={nbytes // MB + 1} or more to keep it in memory, or use a map-style dataset."
+            )
+        self._cached_parts = len(self._first)
+        return self
 
     def __len__(self) -> int:
         return int(self._first[-1])
@@ -475,7 +487,7 @@ class Reader:
         if part in self._blocks:
             self._blocks.move_to_end(part)
             return self._blocks[part]
-        while len(self._blocks) >= GROUP:
+        while len(self._blocks) >= self._cached_parts:
             self._blocks.popitem(last=False)
         which = bisect(self._file_first, part) - 1
         entry = self.index.files[which]

@@ -45,6 +45,7 @@ class RunResult:
         ended_early: The reason why ``stop_early`` or the privacy budget ended the run, or "".
         epsilon: The differential privacy spent by the whole run, or None if it is not private.
         privacy: What ``epsilon`` guarantees and what it does not cover, or "".
+        participation: For a run between real sites, the number of rounds that used each site's update.
 
     Example:
         result = weft.run("digits", workers=2)
@@ -70,6 +71,7 @@ class RunResult:
     ended_early: str = ""
     epsilon: float | None = None
     privacy: str = ""
+    participation: dict[str, int] = field(default_factory=dict)
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
@@ -107,7 +109,8 @@ class RunResult:
         """Return the result as a flat dict, with the task's metrics as top-level keys."""
         own = {"loss": self.loss, "train_loss": self.train_loss}
         private = {"epsilon": self.epsilon, "privacy": self.privacy} if self.privacy else {}
-        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private
+        sites = {"participation": self.participation} if self.participation else {}
+        return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own} | private | sites
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
@@ -118,5 +121,7 @@ class RunResult:
         values: dict[str, Any] = none_to_nan(saved)
         private = ("epsilon", "privacy") if isinstance(values.get("privacy"), str) else ()  # or else they are metrics
         own = {name: values.pop(name) for name in (*RESULT_KEYS, *private) if name in values}
+        if isinstance(values.get("participation"), dict):
+            own["participation"] = values.pop("participation")
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)

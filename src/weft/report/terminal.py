@@ -22,7 +22,7 @@ from rich.text import Text
 
 from weft.cost import SAME_MEMORY
 from weft.errors import Interrupted, MemberFailed, WeftError
-from weft.events import AgreedPayload, Event, PrivacyPayload, SitesPayload, number
+from weft.events import AgreedPayload, Event, ParticipationPayload, PrivacyPayload, SitesPayload, number
 from weft.plan import Plan
 from weft.report.formatting import (
     format_bytes,
@@ -444,6 +444,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]))))
     if privacy:
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
+    if participation := summary.latest(ParticipationPayload):
+        counts = [f"{name} {count} of {result['steps']}" for name, count in participation["updates"].items()]
+        rows.append(("updates used", sanitize(" · ".join(counts))))
     rows += _speed(result)
     if summary.members:
         rows += [("time", _shares_text(summary.total.shares)), ("sent", _sent(summary))]

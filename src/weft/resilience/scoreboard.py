@@ -155,6 +155,8 @@ class Scoreboard:
     scores: Scores = field(default_factory=Scores)
     #: Whether this process is disconnected from those that save the run. Its evaluations are then ignored.
     is_cut_off: bool = False
+    #: Whether the latest evaluation lacks some of the validation data, so that it cannot be compared with the others.
+    is_partial: bool = False
 
     def restore(self, saved: Scores) -> None:
         """Restore the scores from a checkpoint, and discard those tracked for another metric or direction."""
@@ -181,6 +183,8 @@ class Scoreboard:
         if step <= old.step:
             return old
         finite = {name: value if math.isfinite(value) else None for name, value in metrics.items()}
+        if self.is_partial:
+            return msgspec.structs.replace(old, step=step, metrics=finite)
         best = self.keep.improved(old.best, step, finite) if self.keep else None
         to_beat = self.stop.improved(old.to_beat, step, finite) if self.stop else None
         waited = old.waited + 1 if self.stop and not to_beat else 0

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Protocol
 
 import numpy as np
@@ -29,16 +31,33 @@ from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import Advertise, SecureRequest
+from weft.privacy.secure_sum.primitives import RingVector, Terms
 from weft.privacy.secure_sum.server import RoundAbandoned, secure_sum
 from weft.report.summary import RESULT_KEYS
-from weft.sites import messages
-from weft.sites.messages import Answer, Cohort, Declined, Evaluate, Metrics, Offer, Ready, Request, Train, Update
+from weft.sites import encodings, messages
+from weft.sites.messages import (
+    Answer,
+    Cohort,
+    Declined,
+    Evaluate,
+    Finish,
+    Metrics,
+    Offer,
+    Ready,
+    Receipt,
+    Request,
+    Train,
+    Update,
+)
+from weft.sites.metrics import SharedMetrics, from_ring
 from weft.sites.server_model import describe_layers, describe_model, describe_task, make_model
 from weft.sites.tensors import BadTensors, pack, read_update
 from weft.task import Parameters, Task
 
 MAX_REASON = 1000  # the characters of a site's refusal that are shown
 RESERVED = {*RESULT_KEYS, "epsilon", "privacy", "kind"} - {"loss"}  # names that a site must not use for a metric
+MAX_SUM_VALUES = 1 << 26  # in the totals of an evaluation, including those that are not shared
+LATE = "it did not arrive within the server's timeout"
 
 
 class Transport(Protocol):
@@ -77,6 +96,8 @@ class Federation:
     ) -> None:
         check_deployable(pattern)
         self.pattern, self.names, self.warn, self.roster = pattern, list(names), warn, roster or {}
+        self.task = task
+        self.warn_once = functools.cache(warn)
         self.quorum = quorum_of(pattern, len(names), quorum)
         self.model = make_model(task, seed, dtype)
         self.params = trainable(self.model)
@@ -97,6 +118,7 @@ class Federation:
             dtype,
             len(names),
             describe_layers(self.model, self.optimizer),
+            encodings.digest_encodings(task, self.model),
         )
         self.sites: dict[str, Ready] = {}  # those that have ever been admitted
         self.server = self._make_server([])
@@ -105,6 +127,8 @@ class Federation:
         self.used: list[str] = []  # the senders of the latest round's updates
         self.epsilon = 0.0  # the most example-level privacy that any site has spent
         self.out_of_budget = set[str]()
+        self.receipts = dict.fromkeys(names, Receipt())
+        self.evaluated: dict[str, list[str]] = {}  # the sites behind each metric of the latest evaluation
 
     def admit(self, name: str, answer: Answer, others: Collection[str] | None = None) -> str:
         """Register a site's answer to the offer. Return why it cannot take part, or "".
@@ -116,8 +140,21 @@ class Federation:
             return "It did not accept the offer."
         buffers = dict(self.model.named_buffers())
         is_counted = ready.examples > 0 or self.pattern.privacy.level == "client"
-        if not (is_counted and 0 < ready.weight_per_example < math.inf and {*ready.running} <= {*buffers}):
+        if not (
+            is_counted
+            and 0 < ready.weight_per_example < math.inf
+            and {*ready.running} <= {*buffers}
+            and all({*sums} <= {*ready.sums} for sums in ready.metrics.values())
+            and sum(map(math.prod, ready.sums.values())) <= MAX_SUM_VALUES
+        ):
             return "Its description of itself is invalid."
+        for other, theirs in self.sites.items():
+            if other != name and (other in others or self.receipts[other].last_used >= 0):
+                if different := encodings.differing(ready.encodings.get(other, {}), theirs.encodings.get(name, {})):
+                    return f"It differs from site {other} in {different}. {encodings.REMEDY}"
+                for metric in ready.metrics.keys() & theirs.metrics.keys():
+                    if _layout(ready, metric) != _layout(theirs, metric):
+                        return f"Its sums for the metric {metric[:100]} have other shapes than those of site {other}."
         if ready.running and self.pattern.privacy:
             return "Its model has running buffers, which differential privacy does not cover."
         if not others and ready.running != list(
@@ -130,7 +167,10 @@ class Federation:
         if ready.withheld and self.sites.get(name) != ready:
             effect = "so no site contributes to it" if self.pattern.secure else "which counts as no change"
             self.warn(f"Site {name} withholds {', '.join(ready.withheld)[:MAX_REASON]}, {effect}.")
+        if not ready.is_verified:
+            self.warn_once(encodings.UNVERIFIED)
         self.sites[name] = ready
+        self.out_of_budget.discard(name)  # its operator may have raised a limit
         return ""
 
     def _make_server(self, running: Sequence[str]) -> FederatedServer:
@@ -154,6 +194,7 @@ class Federation:
         total = len(self.names) if self.pattern.privacy.level == "client" else sum(weights.values())
         shares = {self.names.index(name): weight / total for name, weight in weights.items()}
         server.start_round(self.round, Round(list(shares)), ClientWeights(shares, shares))
+        ask = functools.partial(self._ask_for_updates, ask)
         try:
             if self.pattern.secure:
                 used = self._sum_securely(ask, invited, asked, total)
@@ -162,6 +203,8 @@ class Federation:
         except BaseException:
             server.abandon_round()
             raise
+        for name in used:
+            self.receipts[name] = Receipt(self.round)
         if release is not None:
             server.add_noise(release(), len(self.names))
         else:
@@ -172,6 +215,23 @@ class Federation:
         self.advance()
         is_shared = not self.pattern.privacy and all(self.sites[name].shares_loss for name in used)
         return server.sum.loss / server.sum.weight if is_shared else None
+
+    def _ask_for_updates(self, ask: Transport, requests: Mapping[str, Request], needed: int) -> Mapping[str, Answer]:
+        """Ask the sites, and prepare the receipts that stand unless the round uses their updates."""
+        answers = ask(requests, needed)
+        for name in requests:
+            if name not in answers:
+                self._mark_unused(name, LATE)
+            elif not isinstance(answers[name].body, Declined):
+                self._mark_unused(name, "too few sites completed the round")
+        return answers
+
+    def _mark_unused(self, name: str, reason: str) -> None:
+        self.receipts[name] = Receipt(self.receipts[name].last_used, reason)
+
+    def _drop(self, name: str, what: str) -> None:
+        self.warn(f"Round {self.round + 1}: dropped the update of site {name}, which sent {what}.")
+        self._mark_unused(name, f"the site sent {what}")
 
     def advance(self) -> None:
         """Move on to the next round."""
@@ -197,7 +257,7 @@ class Federation:
         requests, first = {}, 0
         for number, name in enumerate(self.names):
             if name in asked:
-                requests[name] = Train(self.round, options, tensors, number, first, cohort)
+                requests[name] = Train(self.round, options, tensors, number, first, cohort, self.receipts[name])
             first += self.sites[name].examples if name in self.sites and not self.pattern.privacy else 0
         return requests
 
@@ -214,7 +274,7 @@ class Federation:
                 compression = make_compression(pattern.compress, self.params, withheld, self.offer.seed, pattern.rounds)
                 updates = read_update(update, number, self.server.model, compression, withheld)
             except BadTensors as error:
-                self.warn(f"Round {self.round + 1}: dropped the update of site {name}, which sent {error.message}.")
+                self._drop(name, error.message)
                 continue
             if pattern.privacy.level == "client":
                 self.server.receive(clip_updates(updates, 1.001 * pattern.privacy.clip) if updates.clients else updates)
@@ -229,47 +289,107 @@ class Federation:
         return used
 
     def _sum_securely(self, ask: Transport, invited: Sequence[str], asked: Sequence[str], total: int) -> list[str]:
-        name_of = {self.roster[name].fingerprint: name for name in invited}
+        keys = self._keys(invited)
         unit = sum(self.sites[name].weight_per_example for name in asked) / len(asked)
-        first = self._requests(
-            asked, Cohort(list(name_of), total, unit, sorted({t for name in asked for t in self.sites[name].withheld}))
-        )
+        withheld = sorted({tensor for name in asked for tensor in self.sites[name].withheld})
+        first = self._requests(asked, Cohort(list(keys), total, unit, withheld))
         updates = SecureUpdates(self.pattern, self.server.model, len(self.names), unit)
-        keys = {fingerprint: self.roster[name].public_key for fingerprint, name in name_of.items()}
+        terms = updates.terms(keys, agreed_in(self.offer, first[asked[0]]))
+        vector, survivors = self._secure_sum(ask, first, terms, self.quorum)
+        updates.decode(vector, self.server.sum)
+        if self.pattern.privacy.level != "client" and self.server.sum.weight <= 0:
+            raise RoundAbandoned("the sum of the sites' weights is not positive")
+        return survivors
+
+    def _keys(self, names: Collection[str]) -> dict[str, Any]:
+        return {self.roster[name].fingerprint: self.roster[name].public_key for name in names}
+
+    def _secure_sum(
+        self, ask: Transport, first: Mapping[str, Request], terms: Terms, needed: int
+    ) -> tuple[RingVector, list[str]]:
+        """Run the protocol, with the ``first`` requests in place of Advertise. Return the sum and the sites in it."""
+        name_of = {party.fingerprint: name for name, party in self.roster.items()}
 
         def ask_phase(requests: Mapping[str, SecureRequest]) -> Iterator[tuple[str, Any]]:
             named = {name_of[fingerprint]: request for fingerprint, request in requests.items()}
             is_first = isinstance(next(iter(named.values())), Advertise)
-            for name, answer in ask(first if is_first else named, self.quorum if is_first else 0).items():
+            answers = ask(first, needed) if is_first else ask(named, 0)
+            for name, answer in answers.items():
                 if not isinstance(body := self._body(name, answer), Declined):
                     yield self.roster[name].fingerprint, body
 
-        def on_invalid(fingerprint: str) -> None:
-            self.warn(f"Round {self.round + 1}: dropped site {name_of[fingerprint]}, which sent an invalid message.")
-
-        terms = updates.terms(keys, agreed_in(self.offer, first[asked[0]]))
-        vector, survivors = secure_sum(terms, ask_phase, on_invalid)
-        updates.decode(vector, self.server.sum)
-        if self.pattern.privacy.level != "client" and self.server.sum.weight <= 0:
-            raise RoundAbandoned("the sum of the sites' weights is not positive")
-        return [name_of[fingerprint] for fingerprint in survivors]
+        vector, survivors = secure_sum(terms, ask_phase, lambda key: self._drop(name_of[key], "an invalid message"))
+        return vector, sorted(name_of[fingerprint] for fingerprint in survivors)
 
     def evaluate(self, ask: Transport, present: Sequence[str]) -> dict[str, float]:
-        """Return the mean of each validation metric over the sites that share it, weighted by their examples."""
-        model = self.server.model
-        answers = ask(dict.fromkeys(present, Evaluate(pack(model.tensors))), 0)
-        sums, weights = defaultdict[str, float](float), defaultdict[str, float](float)
+        """Return each validation metric on the pooled data of the sites that share it."""
+        self.evaluated = {}
+        add_up = self._add_metrics_securely if self.pattern.secure else self._add_metrics
+        totals = add_up(ask, sorted(present), pack(self.server.model.tensors))
+        result = {"loss": math.nan}
+        for metric, values in totals.items():
+            shared = self._metrics_of(self.evaluated[metric][0])
+            if metric not in RESERVED:
+                result[metric] = shared.compute(metric, values)
+            if not shared.inputs[metric]:
+                self.warn_once(
+                    f"The validation {metric[:100]} is a weighted mean over the sites, which may differ from its value "
+                    "on the pooled data. Either summarise needs more than its argument, or its sums are too large."
+                )
+        return result
+
+    def _metrics_of(self, name: str) -> SharedMetrics:
+        return SharedMetrics(self.task, self.sites[name].sums, self.sites[name].metrics)
+
+    def _add_metrics(self, ask: Transport, present: list[str], tensors: bytes) -> dict[str, Any]:
+        totals: dict[str, Any] = {}
+        answers = ask({name: Evaluate(tensors, self.receipts[name]) for name in present}, 0)
         for name in sorted(answers):
-            if isinstance(metrics := self._body(name, answers[name]), Metrics) and metrics.examples > 0:
-                for metric, value in metrics.values.items():
-                    if not math.isfinite(value):
-                        self.warn(f"The validation {metric[:100]} of site {name} is {value}, so it is left out.")
-                    elif metric not in RESERVED:
-                        has_weight = metric == "loss" and 0 < metrics.loss_weight < math.inf
-                        weight = metrics.loss_weight if has_weight else metrics.examples
-                        sums[metric] += value * weight
-                        weights[metric] += weight
-        return {"loss": math.nan} | {metric: total / weights[metric] for metric, total in sums.items()}
+            body = self._body(name, answers[name])
+            if not isinstance(body, Metrics):
+                continue
+            shared = self._metrics_of(name)
+            for metric in shared.inputs:
+                values = body.values.get(metric, [])
+                if len(values) != shared.size(metric) or not np.isfinite(values).all():
+                    self.warn(f"The validation {metric[:100]} of site {name} is malformed or not finite.")
+                if len(values) == shared.size(metric):
+                    totals[metric] = np.add(totals.get(metric, 0), values).tolist()
+                    self.evaluated.setdefault(metric, []).append(name)
+        return totals
+
+    def _add_metrics_securely(self, ask: Transport, present: list[str], tensors: bytes) -> dict[str, Any]:
+        sharing = {name: {*self.sites[name].metrics} for name in present if self.sites[name].metrics}
+        if not sharing:
+            return {}
+        metrics = sorted(set.intersection(*sharing.values())) if len(sharing) >= self.quorum else []
+        if left_out := ", ".join(sorted(set.union(*sharing.values()) - {*metrics})):
+            self.warn_once(
+                f"The validation {left_out[:MAX_REASON]} cannot be masked and is left out. With secure=true, at least "
+                f"{self.quorum} connected sites must share metrics, and only those that all of them share are summed."
+            )
+        if not metrics:
+            return {}
+        keys = self._keys(sharing)
+        first = {name: Evaluate(tensors, self.receipts[name], list(keys), metrics) for name in sharing}
+        shared = self._metrics_of(min(sharing))
+        try:
+            vector, survivors = self._secure_sum(ask, first, shared.terms(first[min(sharing)], keys, self.quorum), 0)
+        except RoundAbandoned as error:
+            self.warn(f"The evaluation after round {self.round} was abandoned: {error.message}.")
+            return {}
+        self.evaluated = dict.fromkeys(metrics, survivors)
+        values = iter(from_ring(vector))
+        return {metric: list(islice(values, shared.size(metric))) for metric in metrics}
+
+    def final_requests(self, names: Collection[str], failure: str = "") -> dict[str, Finish]:
+        """Return the last request for each named site, with the final model if the site saves it."""
+        savers = [name for name in names if self.sites[name].saves_model and not failure]
+        tensors = pack(self.server.model.tensors) if savers else b""
+        return {
+            name: Finish(failure=failure, tensors=tensors if name in savers else b"", receipt=self.receipts[name])
+            for name in names
+        }
 
     def _body(self, name: str, answer: Answer) -> object:
         """Return the body of an answer, after recording the privacy spent and reporting a refusal."""
@@ -280,6 +400,10 @@ class Federation:
             if answer.body.is_out_of_budget:
                 self.out_of_budget.add(name)
         return answer.body
+
+
+def _layout(ready: Ready, metric: str) -> object:
+    return [(name, ready.sums[name]) for name in ready.metrics[metric]]
 
 
 def agreed_in(offer: Offer, request: Train) -> object:

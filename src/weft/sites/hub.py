@@ -13,11 +13,12 @@ from weft.comm.grpc_stream import BadMessage, ServerStream
 from weft.comm.identity import Party
 from weft.errors import PeerLost
 from weft.sites.federation import Federation
-from weft.sites.messages import SMALL_BYTES, Answer, Finish, Request, decode_answer, encode, size_limit
+from weft.sites.messages import SMALL_BYTES, Answer, Done, Finish, Request, decode_answer, encode, size_limit
 
 POLL_S = 0.2
 NOT_LISTED = "Its key is no longer in the server's roster. Ask the server's operator."
-FINISH_S = 5.0  # how long the server waits for its last message to reach the sites
+STOP_S = 5.0  # how long a wait that cannot be abandoned continues after the user asks to stop
+RECONNECT_S = 10.0  # how long a finished run waits for sites that have lost their connection
 
 
 class Stopped(Exception):
@@ -26,7 +27,7 @@ class Stopped(Exception):
 
 @dataclass(eq=False)
 class SiteConnection:
-    """One connection of a site. ``outbox`` holds (ticket, request). The ticket is None for the last message."""
+    """One connection of a site. ``outbox`` holds (ticket, request)."""
 
     name: str
     call: ServerStream
@@ -74,9 +75,11 @@ class Hub:
                 data = encode(request)
                 self.bytes_sent += len(data)
                 yield data
-                if isinstance(request, Finish):
+                if isinstance(request, Finish) and request.error:
                     return
                 self._inbox.put((session, ticket, _parse(call.receive(limit))))
+                if isinstance(request, Finish):
+                    return
                 ticket, request = self._next_request(session)
                 limit = self._limit
         except BadMessage as error:
@@ -105,9 +108,7 @@ class Hub:
         """Send the requests and collect the answers. See ``federation.Transport``."""
         if can_stop and self.should_stop():
             raise Stopped
-        self._requests, self._answers, self._ticket = dict(requests), {}, object()
-        for session in self.sessions.values():
-            self._dispatch(session)
+        self._send(requests)
 
         def awaited() -> list[str]:
             return [name for name in self._requests if name in self.sessions or len(self._answers) < needed]
@@ -119,18 +120,30 @@ class Hub:
             self._requests = {}
         return self._answers
 
+    def _send(self, requests: Mapping[str, Request]) -> None:
+        self._requests = dict(requests)
+        self._answers = {}
+        self._ticket = object()
+        for session in self.sessions.values():
+            self._dispatch(session)
+
     def wait_for(self, awaited: Callable[[], list[str]], timeout_s: float, can_stop: bool = True) -> list[str]:
-        """Handle events until ``awaited`` names no site or the time is up, and return the sites that it still names."""
+        """Handle events until ``awaited`` names no site or the time is up, and return the sites that it still names.
+
+        The time during which a message to or from one of these sites makes progress does not count.
+        """
         begun = time.monotonic()
         self._handle_events(0)
         while (names := awaited()) and (waited := time.monotonic() - begun) < timeout_s:
-            if self.should_stop():
-                if can_stop:
-                    raise Stopped
-                timeout_s = min(timeout_s, waited + FINISH_S)
             if waited >= POLL_S:  # short waits are not worth an event
                 self._show(names)
             self._handle_events(POLL_S)
+            if self.should_stop():
+                if can_stop:
+                    raise Stopped
+                timeout_s = min(timeout_s, waited + STOP_S)
+            elif any(self.sessions[name].call.is_transferring for name in self.sessions.keys() & names):
+                timeout_s += time.monotonic() - begun - waited
         self._show([])
         return names
 
@@ -144,14 +157,22 @@ class Hub:
                 if (session := self.sessions.pop(name, None)) is not None:
                     session.outbox.put((None, Finish(why)))
 
-    def finish(self) -> None:
-        """Tell the sites that the run has ended."""
-        for session in self.sessions.values():
-            session.outbox.put((None, Finish()))
-        until = time.monotonic() + FINISH_S
-        self.emit = lambda kind, **values: None
-        while self.sessions and time.monotonic() < until:
-            self._handle_events(POLL_S)
+    def finish(self, timeout_s: float, failure: str = "") -> None:
+        """Tell the sites that the run has ended or failed, and wait until they confirm, even if they are still busy."""
+        self._send({})
+        reconnect_until = time.monotonic() + RECONNECT_S
+
+        def awaited() -> list[str]:
+            if new := self.federation.sites.keys() - self._requests.keys() - self._answers.keys():
+                self._requests |= self.federation.final_requests(new, failure)
+                for session in self.sessions.values():
+                    self._dispatch(session)
+            reachable = self.roster if time.monotonic() < reconnect_until else self.sessions
+            return sorted(self._requests.keys() & reachable.keys())
+
+        self.wait_for(awaited, timeout_s, can_stop=False)
+        if missed := ", ".join(sorted(self._requests.keys() & self.roster.keys())):
+            self.emit("warning", text=f"The end of the run was not confirmed by {missed}. Tell their operators.")
 
     def _handle_events(self, timeout_s: float) -> None:
         try:
@@ -179,6 +200,8 @@ class Hub:
                 self.emit("warning", text=f"Dropped the answer of site {name}, which sent {answer}.")
             else:
                 self._answers[name] = answer
+                if isinstance(answer.body, Done):
+                    del self.sessions[name]
 
     def _admit(self, session: SiteConnection, answer: Answer | str) -> None:
         name = session.name
@@ -188,7 +211,7 @@ class Hub:
             others = self.sessions.keys() - {name}
             why = f"It sent {answer}." if isinstance(answer, str) else self.federation.admit(name, answer, others)
         if why:
-            self.emit("site", text=f"site {name} was not admitted. {why}")
+            self.emit("warning", text=f"Site {name} was not admitted. {why}")
             session.outbox.put((None, Finish(why)))
             return
         if (old := self.sessions.get(name)) is not None:

@@ -1,18 +1,18 @@
 """The messages between the server and a site. The site answers each request with exactly one ``Answer``.
 
-A session begins with ``Offer`` and ``Ready``, and ends with ``Finish``. Messages hold only data, never code.
+A session begins with ``Offer`` and ``Ready``, and ends with ``Finish`` and ``Done``. Messages hold data, never code.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from weft.privacy.secure_sum.messages import Message, SecureReply, SecureRequest
 
-VERSION = 1
+VERSION = 2  # Offer, Answer and Declined must stay readable by every version, which can then report a mismatch
 SMALL_BYTES = 16 << 20  # the limit for a message without tensors
 MAX_ELEMENT_BYTES = 12  # a float64 value and its index
 TRAIN_LOSS = "train_loss"  # the name under which a site may share its training loss
@@ -39,6 +39,7 @@ class Offer(Message, frozen=True, forbid_unknown_fields=False):
     dtype: str
     sites: int
     layers: str = ""  # a digest of the layers' settings and the optimizer's class
+    encodings: dict[str, bytes] = {}  # digests of label maps, vocabularies and settings, by attribute
 
 
 class Ready(Message, frozen=True):
@@ -49,7 +50,18 @@ class Ready(Message, frozen=True):
     running: list[str]  # the buffers that training changes
     withheld: list[str]  # the tensors that the site never sends
     shares_loss: bool
-    metrics: list[str] = []  # the validation metrics that the site shares
+    metrics: dict[str, list[str]] = {}  # the validation metrics that the site shares, and the sums behind each
+    sums: dict[str, tuple[Annotated[int, msgspec.Meta(ge=0)], ...]] = {}  # their shapes
+    encodings: dict[str, dict[str, bytes]] = {}  # those that the server lacks, keyed for each other site
+    is_verified: bool = False  # whether the site follows a schema or a tokenizer that equals the server's
+    saves_model: bool = False
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """What became of a site's updates. It is part of every request, so a lost connection cannot lose it."""
+
+    last_used: int = -1  # the latest round that used an update of the site
+    reason: str = "the server asks for it again after a restart"  # why a later update was not used
 
 
 class Cohort(msgspec.Struct, frozen=True):
@@ -70,6 +82,7 @@ class Train(Message, frozen=True):
     number: int  # the site's position in the roster
     first_example: int  # the site numbers its examples from here, so that it shuffles them as a simulation would
     cohort: Cohort | None = None
+    receipt: Receipt = Receipt()
 
 
 class Update(Message, frozen=True):
@@ -82,13 +95,16 @@ class Update(Message, frozen=True):
 
 
 class Evaluate(Message, frozen=True):
+    """A request for validation metrics. With ``sites``, it starts a secure sum of ``metrics``."""
+
     tensors: bytes
+    receipt: Receipt = Receipt()
+    sites: list[str] = []  # fingerprints
+    metrics: list[str] = []
 
 
 class Metrics(Message, frozen=True):
-    values: dict[str, float]
-    examples: int
-    loss_weight: float = 0.0  # the count over which the loss is averaged, such as tokens
+    values: dict[str, list[float]]  # the sums and counts behind each metric
 
 
 class Declined(Message, frozen=True):
@@ -98,15 +114,24 @@ class Declined(Message, frozen=True):
     is_out_of_budget: bool = False
 
 
-class Finish(Message, frozen=True):
-    error: str = ""  # why the server does not accept this site; empty if the run has ended
+class Finish(Message, frozen=True, omit_defaults=True):
+    """The last request of a session. Unless it has an ``error``, the site confirms it."""
+
+    error: str = ""  # why the server does not accept this site
+    failure: str = ""  # why the run stopped before its end; it may be resumed
+    tensors: bytes = b""  # the final model, for a site that saves it
+    receipt: Receipt = Receipt()
+
+
+class Done(Message, frozen=True):
+    pass
 
 
 Request = Offer | Train | Evaluate | Finish | SecureRequest
 
 
 class Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    body: Ready | Update | Metrics | Declined | SecureReply
+    body: Ready | Update | Metrics | Done | Declined | SecureReply
     epsilon: float = 0.0  # what this run has spent of the site's example-level privacy
 
 

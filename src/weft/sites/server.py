@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+import msgspec
+
 from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
 from weft.errors import ConfigError, WeftError
@@ -16,13 +18,14 @@ from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
 from weft.patterns.training.huggingface_meta import huggingface_meta
-from weft.patterns.training.optimizers.metric_schedule import step_on_scores
+from weft.patterns.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.scoreboard import Scores
 from weft.sites.federation import Federation
+from weft.sites.messages import Receipt
 
 if TYPE_CHECKING:
     from weft.sites.hub import Hub
@@ -34,7 +37,7 @@ MAX_FAILED_ROUNDS = 3  # in a row
 def serve(ctx: Context) -> Iterator[SafePoint]:
     """Run the rounds, and yield a safe point after each."""
     from weft.comm.grpc_stream import listen  # gRPC must stay out of the fork server
-    from weft.sites.hub import Hub, Stopped
+    from weft.sites.hub import RECONNECT_S, Hub, Stopped
 
     pattern, config = cast(DeployedFederated, ctx.pattern), ctx.config
     identity = Identity.read(Path(pattern.sites.key))
@@ -63,12 +66,15 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
                 yield run.safe_point(StepReport())
             while not run.has_ended:
                 yield run.safe_point(run.next_round())
-            hub.finish()
+            hub.finish(pattern.sites.wait_s)
         except Stopped:
             yield run.safe_point(StepReport())
+        except WeftError as error:
+            hub.finish(RECONNECT_S, error.message)
+            raise
         except GeneratorExit:
             if not ctx.stop_requested() and ctx.scoreboard.stop_reason(ctx.scoreboard.scores):
-                hub.finish()
+                hub.finish(pattern.sites.wait_s)
             raise
 
 
@@ -79,6 +85,9 @@ class ServedRun:
         self.ctx, self.pattern, self.federation, self.hub = ctx, pattern, federation, hub
         self.budget = RunBudget(ctx, pattern) if pattern.privacy.level == "client" else None
         self.failed, self.why_ended = 0, ""
+        criteria = [each.metric for each in (ctx.scoreboard.keep, ctx.scoreboard.stop) if each]
+        self.monitored = {*criteria, ctx.facts.schedule_metric} - {""}
+        self.scored_sites = set[str]()  # those behind the evaluations that are compared with each other
         if ctx.resume is not None:
             self._load(ctx.resume)
         self._check_budget()
@@ -109,9 +118,9 @@ class ServedRun:
 
     def check_monitored_metrics(self) -> None:
         """Raise ConfigError if the run depends on a validation metric that none of the sites shares."""
-        board, shared = self.ctx.scoreboard, {m for site in self.federation.sites.values() for m in site.metrics}
-        for metric in (*(each.metric for each in (board.keep, board.stop) if each), self.ctx.facts.schedule_metric):
-            if metric and metric not in shared and self.federation.sites:
+        shared = {metric for site in self.federation.sites.values() for metric in site.metrics}
+        for metric in sorted(self.monitored):
+            if metric not in shared and self.federation.sites:
                 raise ConfigError(
                     f"--keep-best, --stop-early or the task's scheduler monitors the validation {metric}, but no site "
                     "shares it. Add it to share_metrics in the site files, or monitor another metric."
@@ -169,13 +178,13 @@ class ServedRun:
         elif self.pattern.privacy:
             report_epsilon(self.ctx, self.pattern, self.federation.round, self.federation.epsilon)
             if self._is_out_of_budget():
-                self.why_ended = f"the privacy budget of {', '.join(sorted(self.federation.out_of_budget))} is used up"
+                self.why_ended = f"{', '.join(sorted(self.federation.out_of_budget))} can spend no more privacy budget"
 
     def safe_point(self, report: StepReport) -> SafePoint:
         federation = self.federation
 
         def scored(scores: Scores) -> None:
-            if scores.metrics.get(self.ctx.facts.schedule_metric) is not None:  # no site may have answered
+            if not self.ctx.scoreboard.is_partial:
                 step_on_scores(federation.schedule, scores)
 
         at_safe_point = (self._parts, False, lambda: huggingface_meta(federation.model), self._evaluate, scored)
@@ -186,13 +195,45 @@ class ServedRun:
         self.hub.drop_revoked()
         ask = partial(self.hub.ask, can_stop=False)
         metrics = self.federation.evaluate(ask, sorted(self.hub.sessions))
-        self.ctx.emit("participation", updates=dict(self.federation.updates))
+        self._check_coverage()
+        if self.pattern.privacy.level != "client":  # there, it is secret whose updates were sampled
+            self.ctx.emit("participation", updates=dict(self.federation.updates))
         self._check_budget(precise=True)
         return metrics
 
+    def _check_coverage(self) -> None:
+        """Warn about missing sites, and let the scoreboard compare only evaluations of the same sites."""
+        federation = self.federation
+        board = self.ctx.scoreboard
+        expected = self.scored_sites | {name for name, site in federation.sites.items() if site.metrics}
+        missing = (expected & self.hub.roster.keys()).difference(*federation.evaluated.values())
+        sites = {name for metric in self.monitored for name in federation.evaluated.get(metric, ())}
+        board.is_partial = not sites or bool(missing & self.scored_sites)
+        if missing:
+            text = f"The evaluation after round {federation.round} lacks {', '.join(sorted(missing))}."
+            if self.monitored and board.is_partial:
+                text += (
+                    " --keep-best, --stop-early and the scheduler ignore it. If a site will not return, remove its key "
+                    "from the roster."
+                )
+            federation.warn(text)
+        if board.is_partial or not board.counts(federation.round) or federation.round <= board.scores.step:
+            return
+        if self.scored_sites and sites != self.scored_sites:
+            federation.warn("The validation data now covers other sites, so the search for the best round starts over.")
+            board.scores = Scores(board.scores.step)
+            if isinstance(federation.schedule, MetricSchedule):
+                federation.schedule.schedule.best = federation.schedule.schedule.mode_worse
+        self.scored_sites = sites
+
     def _parts(self) -> dict[str, Any]:
         federation = self.federation
-        own = {"updates": dict(federation.updates), "epsilon": federation.epsilon}
+        own = {
+            "updates": dict(federation.updates),
+            "epsilon": federation.epsilon,
+            "receipts": msgspec.to_builtins(federation.receipts),
+            "scored_sites": sorted(self.scored_sites),
+        }
         state = {
             "model": dict(federation.model.state_dict()),
             "optimizer": optimizer_state_by_name(federation.optimizer, federation.params),
@@ -210,4 +251,6 @@ class ServedRun:
             federation.schedule.load_state_dict(state["schedule"])
         federation.server.load(saved := state["exchange"])
         federation.updates.update(saved.get("updates", {}))
+        federation.receipts |= msgspec.convert(saved.get("receipts", {}), dict[str, Receipt])
+        self.scored_sites = {*saved.get("scored_sites", ())}
         federation.round, federation.epsilon = resume.step, saved.get("epsilon", 0.0)

@@ -3,37 +3,50 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import safetensors.torch
 import torch
-from cryptography.hazmat.primitives.asymmetric import ec
 
-from weft.comm.identity import Identity, Party, read_roster
 from weft.errors import ConfigError
 from weft.job.references import make_task_ref
-from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.deployed import check_deployable
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
-from weft.patterns.federated.secure_updates import Overflow, SecureUpdates
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
-from weft.privacy.secure_sum.client import ProtocolViolation, SecureClient
-from weft.privacy.secure_sum.messages import Advertise, AllKeys, MaskedInput, SecureRequest, Survivors, Unmasking
-from weft.privacy.secure_sum.primitives import RingVector
+from weft.privacy.secure_sum.client import ProtocolViolation
+from weft.privacy.secure_sum.messages import MaskedInput, Unmasking
 from weft.settings.options import construct
-from weft.sites import messages
-from weft.sites.federation import agreed_in
-from weft.sites.messages import Answer, Declined, Evaluate, Metrics, Offer, Ready, Request, Train, Update
+from weft.sites import encodings, messages
+from weft.sites.data_split import DataSplit
+from weft.sites.federation import MAX_REASON
+from weft.sites.messages import (
+    Answer,
+    Declined,
+    Done,
+    Evaluate,
+    Finish,
+    Metrics,
+    Offer,
+    Ready,
+    Receipt,
+    Request,
+    Train,
+    Update,
+)
 from weft.sites.server_model import describe_task
+from weft.sites.site_data import load_site_data
 from weft.sites.site_file import SiteFile
-from weft.sites.site_state import SiteState, StoredReply
-from weft.sites.site_trainer import Refused, SiteTrainer, load_private_task
-from weft.sites.tensors import BadTensors, read_update
+from weft.sites.site_masking import SiteMasking, read_parties
+from weft.sites.site_state import DATA_SPLIT, SiteState, StoredReply
+from weft.sites.site_trainer import Refused, SiteTrainer
+from weft.sites.tensors import BadTensors
+from weft.storage.atomic import temporary_path
 
 TASK_FAILED = "The task failed at the site. The details stay there."
 
@@ -57,18 +70,22 @@ class Site:
     def __init__(self, file: SiteFile, log: Callable[[str], None]) -> None:
         torch.set_num_threads(file.threads)
         self.file, self.log, self.ref = file, log, make_task_ref(file.task, file.task_options)
-        task, (train, _) = load_private_task(self.ref, 0, file)
+        task, train, _, _ = load_site_data(self.ref, 0, file)
         self.task_name, self.examples, self.default_batch = describe_task(task), len(train), task.defaults.batch
         if file.budget is not None:
             file.budget.check_records(len(train), "training examples")
+        if file.model_dir:
+            Path(file.model_dir).mkdir(parents=True, exist_ok=True)
         self.state = SiteState(Path(file.state))
+        if file.budget is not None and not self.state.ledger.releases:
+            log(f"the privacy ledger in {self.state.folder.absolute()} is empty, so the whole budget is available")
         self.trainer: SiteTrainer | None = None
         self.failure: Exception | None = None
         self._run = ""
         self._round: int | None = None  # counted from 1
-        self._secure: SecureClient | None = None
-        self._survivors: list[str] = []
-        self._unknown = set[str]()
+        self._masking = SiteMasking(file, self.state, log)
+        self._warnings: list[str] = []  # about the accepted offer
+        self._receipt_of = b""  # the request whose receipt was logged last
 
     def close(self) -> None:
         self.state.close()
@@ -91,29 +108,50 @@ class Site:
 
     def _handle(self, request: Request) -> Any:
         if isinstance(request, Offer):
-            return self.accept(request)
+            ready = self.accept(request)
+            self.show_warnings()
+            return ready
         if (trainer := self.trainer) is None:
             raise Refused("The server sent a request before its offer.")
+        if not isinstance(request, Train | Evaluate | Finish):
+            return self._masking.answer(self._run, request)
+        self._masking.client = self._round = None
+        self._log_receipt(request.receipt)
         try:
-            if isinstance(request, Evaluate):
-                self._secure = self._round = None
-                trainer.receive(request.tensors)
-                return trainer.evaluate()
             if isinstance(request, Train):
                 return self._train(trainer, request)
+            if isinstance(request, Finish):
+                return self._finish(trainer, request)
+            trainer.receive(request.tensors)
         except BadTensors as error:
             raise Refused(f"The server sent {error.message}.") from error
-        return self._continue_securely(request)  # type: ignore[arg-type]
+        if trainer.pattern.secure:
+            return self._masking.start_evaluation(trainer, request)
+        return trainer.evaluate()
+
+    def show_warnings(self) -> None:
+        while self._warnings:
+            self.log(f"warning: {self._warnings.pop(0)}")
 
     @torch.enable_grad()
     def accept(self, offer: Offer) -> Ready:
         """Prepare for the offered run. Raise Refused if it breaks the site's rules or is for another task or model."""
-        self._run, self._round, self._secure = offer.run, None, None
-        if self.trainer is not None and self.trainer.offer == offer:
-            return self.trainer.ready()
-        self.trainer = None
+        self._run = offer.run
+        self._masking.client = self._round = None
+        if self.trainer is None or self.trainer.offer != offer:
+            self.trainer = None
+            self.trainer = self._make_trainer(offer)
+        keyed = {}
+        if self.trainer.private_encodings and self.file.roster and self.file.key and self.file.server_key:
+            keyed = encodings.key_digests(self.trainer.private_encodings, *read_parties(self.file), offer.run)
+        return self.trainer.ready(keyed)
+
+    def _make_trainer(self, offer: Offer) -> SiteTrainer:
         if offer.version != messages.VERSION:
-            raise Refused(f"The server uses protocol {offer.version}, and the site {messages.VERSION}. Update Weft.")
+            raise Refused(
+                f"The server uses protocol version {offer.version}, but the site uses version {messages.VERSION}. "
+                "Install the same version of Weft on both."
+            )
         if offer.task != self.task_name:
             raise Refused(
                 f"The site's task ({self.task_name}) differs from the server's ({offer.task}). Both need the same "
@@ -128,9 +166,9 @@ class Site:
             raise Refused("The server's number of rounds, batch size or number of sites is invalid.")
         if why := self.file.why_refused(pattern, offer.sites):
             raise Refused(why)
-        trainer = SiteTrainer(self.file, self.ref, pattern, offer)
-        for warning in trainer.facts.warnings:
-            self.log(f"warning: {warning}")
+        split_path = self.state.folder / DATA_SPLIT
+        split = DataSplit.for_run(split_path, offer, self.state.ledger, self.file.budget is not None)
+        trainer = SiteTrainer(self.file, self.ref, pattern, offer, split.seed if split else offer.seed)
         if trainer.mechanism is not None and (budget := self.file.budget) is not None:
             earlier = self._all_runs() - self.state.ledger.history(offer.run)
             if not budget.allows(earlier, trainer.mechanism, pattern.rounds * trainer.steps):
@@ -139,43 +177,77 @@ class Site:
                     f"which exceeds the site's budget of {budget.epsilon:g} at delta {budget.delta:g}. Earlier runs "
                     f"have spent {budget.spent(earlier):.3g} of it. Start the server with a smaller privacy.epsilon."
                 )
-        self.trainer = trainer
-        return trainer.ready()
+        self._warnings = list(trainer.warnings())
+        if split and split.record(split_path, trainer.examples, trainer.samples, self.state.ledger):
+            self._warnings.append(
+                "Earlier runs may have split the data differently, so records that they trained on may now be in the "
+                "exact validation metrics. Split by a stable property of each record, or share no metrics."
+            )
+        return trainer
+
+    def _last_reply(self) -> StoredReply | None:
+        """Return the stored update if it belongs to the current run."""
+        last = self.state.last_reply
+        return last if last and self.trainer and last.run == self.trainer.run_digest else None
+
+    def _log_receipt(self, receipt: Receipt) -> None:
+        last = self._last_reply()
+        if last is None or not last.update.tensors or last.request == self._receipt_of:
+            return
+        self._receipt_of = last.request
+        outcome = "used the update"
+        if receipt.last_used < last.update.round:
+            outcome = f"did not use the update, because {receipt.reason[:MAX_REASON]}"
+        self.log(f"round {last.update.round + 1}: the server {outcome}")
+
+    def _finish(self, trainer: SiteTrainer, request: Finish) -> Done:
+        if self.file.model_dir and not request.failure:
+            trainer.receive(request.tensors)
+            name = re.sub(r"\W", "_", self._run)[:100]  # the server chose it
+            path = Path(self.file.model_dir, f"{name}.safetensors")
+            safetensors.torch.save_model(trainer.model, str(temporary_path(path)))
+            temporary_path(path).replace(path)
+            self.log(f"saved the final model to {path.absolute()}")
+        return Done()
 
     def _train(self, trainer: SiteTrainer, request: Train) -> Any:
         pattern = trainer.pattern
-        self._round, self._secure = request.round + 1, None
+        self._round = request.round + 1
         if bool(pattern.secure) != (request.cohort is not None) or not 0 <= request.round < pattern.rounds:
             raise Refused("The server's request does not match its offer.")
         trainer.receive(request.tensors, request.round)
         if pattern.secure:
-            self._secure = self._secure_client(trainer, request)
-            return self._continue_securely(Advertise())
+            return self._masking.start_round(trainer, request, lambda: self._update(trainer, request))
         rate = pattern.client_rate(trainer.offer.sites) if pattern.privacy.level == "client" else 1.0
         return self._update(trainer, request) if len(RandomStream().poisson_sample(1, rate)) else Update(request.round)
 
     def _update(self, trainer: SiteTrainer, request: Train) -> Update:
         """Train for one round. A repeated request gets the stored update, so that it spends no further privacy."""
-        same = (
-            trainer.offer,
-            request.round,
-            request.options,
-            request.tensors,
-            trainer.ready(),
-            trainer.examples,
-            trainer.facts.samples,
-        )
-        digest, last = hashlib.sha256(messages.encode(same)).digest(), self.state.last_reply
+        same = (request.round, request.options, request.tensors, trainer.shares_loss, trainer.examples, trainer.samples)
+        digest = hashlib.sha256(messages.encode(same)).digest()
+        last = self._last_reply()
         if last is not None and last.request == digest and last.update.tensors:
             self.log(f"round {self._round}: sending the stored update again")
+            self._receipt_of = b""
             return last.update
+
+        unused = 0
+        if last is not None and request.receipt.last_used < last.update.round:
+            unused = last.unused + 1
         if trainer.mechanism is not None:
+            if unused >= self.file.max_unused_updates:
+                raise OutOfBudget(
+                    f"The site stops spending its privacy budget on this run, because its last {unused} updates were "
+                    "not used. To continue, remove the cause, raise max_unused_updates and restart the site."
+                )
             self._charge(trainer, trainer.mechanism)
-        feedback = hashlib.sha256(messages.encode((trainer.offer, trainer.withheld))).hexdigest()
-        update, residuals = trainer.train(request, last.residuals if last and last.run == feedback else b"")
-        self.state.store(StoredReply(feedback, digest, update, residuals))
-        spent = f", epsilon {self.epsilon():.3f}" * (trainer.mechanism is not None)
-        self.log(f"round {self._round} of {trainer.pattern.rounds}: trained for {trainer.steps} steps{spent}")
+        update, residuals = trainer.train(request, last.residuals if last else b"")
+        self.state.store(StoredReply(trainer.run_digest, digest, update, residuals, unused))
+
+        outcome = f"trained for {trainer.steps} steps" if update.tensors else f"no update. {trainer.why_diverged}"
+        if trainer.mechanism is not None:
+            outcome += f", epsilon {self.epsilon():.3f}"
+        self.log(f"round {self._round} of {trainer.pattern.rounds}: {outcome}")
         return update
 
     def _charge(self, trainer: SiteTrainer, mechanism: Mechanism) -> None:
@@ -196,68 +268,14 @@ class Site:
             return 0.0
         return self.trainer.pattern.privacy.budget.spent(self.state.ledger.history(self._run), precise)
 
-    def _secure_client(self, trainer: SiteTrainer, request: Train) -> SecureClient:
-        """Check the cohort against the site's own roster, so that the server cannot pose as the other sites."""
-        cohort = request.cohort
-        assert cohort is not None
-        pattern, identity = trainer.pattern, Identity.read(Path(self.file.key))
-        parties = [
-            identity.party,
-            *read_roster(Path(self.file.roster), Party.read(Path(self.file.server_key))).values(),
-        ]
-        known, me = {party.fingerprint: party.public_key for party in parties}, identity.party.fingerprint
-        self._unknown = {*cohort.sites} - known.keys()  # harmless as long as they are absent
-        nobody = ec.generate_private_key(ec.SECP256R1()).public_key()
-        roster = {fingerprint: known.get(fingerprint, nobody) for fingerprint in cohort.sites}
-        weight = trainer.examples if pattern.weighting == "examples" else 1
-        is_complete = me in roster and len(roster) == pattern.invited(trainer.offer.sites) >= MIN_SECURE_CLIENTS
-        if not (
-            is_complete and cohort.total >= weight and cohort.unit > 0 and {*trainer.withheld} <= {*cohort.withheld}
-        ):
-            raise Refused("The server's list of sites for secure aggregation does not match its offer.")
-        updates = SecureUpdates(pattern, trainer.global_model, trainer.offer.sites, cohort.unit)
-
-        def reply() -> ClientUpdates:
-            model = trainer.global_model
-            sent = read_update(self._update(trainer, request), 0, model, None, trainer.withheld)
-            for name, buffer, start in zip(model.running, model.buffers, model.start_buffers, strict=True):
-                if name in cohort.withheld:
-                    buffer.copy_(start)
-            return trainer.zero_withheld(sent, cohort.withheld) if sent.clients else sent
-
-        def vector() -> RingVector | None:
-            try:
-                return updates.encode(reply, weight / cohort.total)
-            except Overflow as error:
-                self.log(error.message)
-                raise ProtocolViolation("The update would overflow secure aggregation. Raise secure.range.") from error
-
-        return SecureClient(me, identity.key, updates.terms(roster, agreed_in(trainer.offer, request)), vector)
-
-    def _continue_securely(self, request: SecureRequest) -> Any:
-        if self._secure is None:
-            raise ProtocolViolation("The site restarted during this round, and its masks are gone.")
-        if isinstance(request, AllKeys) and (unknown := self._unknown & request.keys.keys()):
-            raise Refused(
-                f"The server invited a site whose key is not in this site's roster (fingerprint {min(unknown)[:16]}). "
-                "Get that site's .pub file from its operator."
-            )
-        if isinstance(request, Survivors):
-            self._survivors = sorted(request.names)
-            if self.state.unmasked.get((self._run, self._round), self._survivors) != self._survivors:
-                self._secure = None
-                raise ProtocolViolation(
-                    "This round was already unmasked for other sites, and the two sums could reveal an update."
-                )
-        return self._secure.answer(request) or Declined("The site has no update, because its training diverged.")
-
     def _details(self, answer: Answer) -> dict[str, Any]:
         """Return the fields of an answer for the log, with names in place of tensors and without key material."""
         body, trainer = answer.body, self.trainer
         details = msgspec.structs.asdict(body) if isinstance(body, Ready | Update | Metrics | Declined) else {}
-        if trainer is not None and (details.pop("tensors", None) or isinstance(body, MaskedInput)):
+        is_masked_update = isinstance(body, MaskedInput) and self._round is not None
+        if trainer is not None and (details.pop("tensors", None) or is_masked_update):
             details["tensors"] = [name for name in trainer.global_model.tensors if name not in trainer.withheld]
-        if isinstance(body, Unmasking):
-            details["survivors"] = self._survivors
+        if isinstance(body, MaskedInput | Unmasking):
+            details |= self._masking.details
         details.pop("round", None)
         return details | ({"epsilon": answer.epsilon} if answer.epsilon else {})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import math
 import os
 import tomllib
@@ -14,11 +15,13 @@ from typing import Any
 from weft.errors import ConfigError, UnknownName, reject_urls
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.accounting import Budget
+from weft.privacy.ledger import Ledger
 from weft.settings.options import check_positive, construct
+from weft.storage.run_folder import LEDGER
 
 MAX_BYTES = 1 << 20
 DEFAULT_DELTA = 1e-5
-PATHS = ("task", "server_key", "key", "roster", "state")
+PATHS = ("task", "server_key", "key", "roster", "state", "model_dir")
 
 
 @dataclass(frozen=True)
@@ -43,9 +46,12 @@ class SiteFile:
     privacy_epsilon: float | None = None
     privacy_delta: float | None = None
     secure_threshold: int | None = None
+    min_update_examples: int = 1
+    max_unused_updates: int = 3
+    model_dir: str = ""
 
     def __post_init__(self) -> None:
-        for name in ("wait_s", "threads", "min_examples"):
+        for name in ("wait_s", "threads", "min_examples", "min_update_examples", "max_unused_updates"):
             check_positive(name, getattr(self, name))
         if self.wait_s == math.inf:
             raise ConfigError("wait_s=inf is invalid. Use a number of seconds.")
@@ -87,8 +93,12 @@ class SiteFile:
                 reject_urls(**{key: value})
                 table[key] = os.path.expanduser(value)
         # The state follows the key, so that a copy of this file does not get a fresh privacy budget.
-        state = f"{os.path.splitext(str(table.get('key') or path.name))[0]}.state"
-        return construct(cls, {"state": state} | table, f"the site file {path.name}")
+        owner = str(table.get("key") or path.name)
+        state = f"{os.path.splitext(owner)[0]}.state"
+        site = construct(cls, {"state": state} | table, f"the site file {path.name}")
+        if site.budget is not None and "state" not in table:
+            _check_not_renamed(path.parent, owner, state)
+        return site
 
     @property
     def budget(self) -> Budget | None:
@@ -136,3 +146,28 @@ class SiteFile:
                 "only one in a sum. Start the server without the `sample` option."
             )
         return ""
+
+
+def _check_not_renamed(folder: Path, owner: str, state: str) -> None:
+    """Raise ConfigError if ``state`` has a full budget, while a used ledger nearby belongs to no other site.
+
+    ``owner`` is the file that the state folder is named after. Both are relative to ``folder``.
+    """
+
+    def is_used(ledger: Path) -> bool:
+        return os.access(ledger, os.R_OK) and Ledger.open(ledger).releases > 0
+
+    own = folder / owner
+    if not own.exists() or is_used(folder / state / LEDGER):
+        return
+    nearby = {*own.parent.glob("*.state"), *folder.glob("*.state"), *folder.glob("*/*.state")}
+    for other in sorted(nearby):
+        its_owner = other.with_suffix(own.suffix)
+        is_another_site = its_owner.exists() and not filecmp.cmp(own, its_owner, shallow=False)
+        if not is_another_site and is_used(other / LEDGER):
+            earlier = os.path.relpath(other, folder)
+            raise ConfigError(
+                f"{owner} would start with a full privacy budget, but {earlier} records spent privacy and belongs to "
+                f'no other site. If it is for the same data, set state = "{earlier}" in the site file. Otherwise set '
+                f'state = "{state}".'
+            )

@@ -118,11 +118,17 @@ def run_site(path: Path, log: Say) -> None:
 
 def _take_part(site: Site, connection: ClientStream) -> None:
     limit = SMALL_BYTES
-    while not isinstance(request := _receive(connection, limit), Finish):
+    while True:
+        request = _receive(connection, limit)
         connection.send(site.answer(request))
         if site.failure is not None:
             connection.flush()
             raise site.failure
+        if isinstance(request, Finish):
+            connection.flush()
+            if request.failure:
+                raise PeerLost(f"the run failed, and may be resumed: {request.failure}")
+            return
         if isinstance(request, Offer):
             limit = messages.size_limit(request)
             site.log(f"joined run {request.run}")
@@ -165,13 +171,14 @@ def check_site(path: Path, log: Say) -> None:
         )
         ready, trainer = site.accept(offer), site.trainer
         assert trainer is not None
+        site.show_warnings()
         if not problem:
             log(f"rules       ok: {trainer.pattern.rounds} rounds of {trainer.pattern.algorithm}")
         begun, model = time.monotonic(), trainer.global_model
         trainer.receive(pack({**model.named, **model.running}))
         update, _ = trainer.train(Train(0, [{} for _ in trainer.training.optimizer.param_groups], b"", 0, 0), b"")
         if not update.tensors:
-            raise TaskError("Training diverged in the local round. Check the data for missing values.")
+            raise TaskError(trainer.why_diverged)
         log(f"local round ok: {time.monotonic() - begun:.2g} s, an update of {len(update.tensors):,} bytes")
         log(f"withheld    {', '.join(ready.withheld) or 'no tensors'}")
         log(

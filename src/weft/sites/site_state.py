@@ -21,6 +21,7 @@ from weft.storage.bounded_json import read_json_lines
 from weft.storage.run_folder import LEDGER
 
 SENT, LAST_REPLY = "sent.jsonl", "last-reply.msgpack"
+DATA_SPLIT = "data-split.json"
 
 
 class Sent(msgspec.Struct, omit_defaults=True):
@@ -43,6 +44,7 @@ class StoredReply(msgspec.Struct):
     request: bytes  # a digest
     update: Update
     residuals: bytes  # for error feedback, in the safetensors format
+    unused: int = 0  # the updates in a row before this one that the server did not use
 
 
 class SiteState:
@@ -62,7 +64,8 @@ class SiteState:
                 f"Another process is using the site's folder {str(folder)!r}. Stop it first."
             ) from None
         truncate_partial_line(self._log)  # that message was never sent
-        self.unmasked: dict[tuple[str, int | None], list[str]] = {}  # the survivors, by run and round
+        #: The survivors of each secure sum, by run and by round or digest of the evaluated model.
+        self.unmasked: dict[tuple[str, int | str | None], list[str]] = {}
         releases = 0
         try:
             for entry in read_json_lines(folder / SENT, Sent):
@@ -85,7 +88,7 @@ class SiteState:
 
     def _remember(self, entry: Sent) -> None:
         if "survivors" in entry.details:
-            self.unmasked[entry.run, entry.round] = entry.details["survivors"]
+            self.unmasked[entry.run, entry.details.get("model", entry.round)] = entry.details["survivors"]
 
     @functools.cached_property
     def last_reply(self) -> StoredReply | None:

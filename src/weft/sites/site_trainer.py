@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import functools
+import hashlib
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+import msgspec
 import numpy as np
 import safetensors.torch
 import torch
@@ -12,8 +15,8 @@ import torch
 from weft.config import Config, TaskRef
 from weft.data.partition import Indices
 from weft.data.seeding import key_int
-from weft.errors import DataError, UnknownName, WeftError
-from weft.job.task_loading import load_task, mark_private
+from weft.errors import UnknownName, WeftError
+from weft.job.task_loading import load_task
 from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
@@ -24,12 +27,13 @@ from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import make_compression
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
+from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
 from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
+from weft.patterns.preflight.data import INFERRED_TYPES
+from weft.patterns.preflight.data_samples import samples_of
 from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.batches import BatchLoader, check_map_style
-from weft.patterns.training.data_feed import as_indexable, read_validation_stream
-from weft.patterns.training.devices import choose_device
+from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.exchange import trainable
 from weft.patterns.training.loading.keyed_batches import PrivateBatchLoader
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
@@ -38,13 +42,16 @@ from weft.patterns.training.parameters import ParameterWatcher
 from weft.patterns.training.replica import first_names, late_buffer_error
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import ModelBuffers
-from weft.patterns.training.task_device import assign_device, build_model
+from weft.patterns.training.task_device import build_model
 from weft.privacy.accounting import Mechanism
-from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
+from weft.sites import encodings
+from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update, encode
+from weft.sites.metrics import SharedMetrics
 from weft.sites.server_model import describe_layers, describe_model
+from weft.sites.site_data import SiteData, load_site_data
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
-from weft.task import Parameters, Task, count_examples
+from weft.task import Parameters, count_examples
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 
@@ -55,40 +62,32 @@ class Refused(WeftError):
     code = 2
 
 
-def load_private_task(ref: TaskRef, seed: int, file: SiteFile) -> tuple[Task, tuple[Any, Any]]:
-    """Load the task and its datasets. Raise DataError if the site has too few examples."""
-    task = load_task(ref)
-    mark_private(task)
-    assign_device(task, choose_device(Config(task=ref, pattern="federated", device=file.device)).device)
-    seed_everything(key_int(seed, "data"))
-    try:
-        train, test = task.data()
-    except OSError as error:
-        raise DataError(f"{ref.name}.data cannot read the site's data: {error}. Check task_options.") from error
-    if (examples := check_map_style(train, "training", task)) < file.min_examples:
-        raise DataError(
-            f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
-        )
-    return task, (train, read_validation_stream(test, seed))
-
-
 class SiteTrainer:
     """Checks the task against the site's data and the server's offer, and then trains and evaluates it."""
 
-    def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer) -> None:
+    def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer, data_seed: int) -> None:
         self.file, self.pattern, self.offer = file, pattern, offer
-        self.facts = facts = self._preflight(ref)
-        self.task, (train, test) = task, _ = load_private_task(ref, offer.seed, file)
+        self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
+        task, train, test, self.inferred_tables = load_site_data(ref, data_seed, file)
+        self.task = task
         seed_everything(key_int(offer.seed, "init"))
         device, name = torch.device(facts.device), type(task).__name__
         self.model = build_model(task, device, facts.casting)
         self.params, running = trainable(self.model), [buffer.name for buffer in facts.running]
         self._check_model(running)
+        self._check_encodings((train, test))
         self.withheld = self._withheld_tensors(running)
         self.batches = (PrivateBatchLoader if pattern.privacy else BatchLoader)(train, task, device, facts.casting)
-        self.test_batches = BatchLoader(as_indexable(test, facts.indexes.get("held-out")), task, device, facts.casting)
+        self.test_batches = BatchLoader(test, task, device, facts.casting)
         self.examples, self.first = len(train), 0
         self.steps = pattern.steps_of(self.examples, offer.batch)
+        if min(self.examples, pattern.examples_of(self.examples, offer.batch)) < file.min_update_examples:
+            raise Refused(
+                f"The site demands at least {file.min_update_examples} different examples behind each update. Start "
+                "the server with a larger --batch or more local steps, or lower the site's min_update_examples."
+            )
+        shared = sorted({*file.share_metrics} - {TRAIN_LOSS}) if len(test) >= file.min_examples else []
+        self.metrics = SharedMetrics.probe(load_task(ref), task, facts.sums, shared)
         self.buffers, self.watcher = (
             ModelBuffers(self.model, running, name),
             ParameterWatcher(self.model, self.params, name),
@@ -125,13 +124,14 @@ class SiteTrainer:
             self.mechanism = mechanism = pattern.privacy.budget.calibrate(rate, pattern.rounds * self.steps)
             self.training = with_dp_sgd(self.training, pattern.privacy.clip, method, lambda _: mechanism)
 
-    def _preflight(self, ref: TaskRef) -> Facts:
+    def _preflight(self, ref: TaskRef, data: SiteData) -> Facts:
         """Run the simulator's checks with this site as the only client. They use a task instance of their own."""
         offer, file = self.offer, self.file
-        task, data = load_private_task(ref, offer.seed, file)
-        object.__setattr__(task, "data", lambda: data)
+        task = data.task
+        self.samples = samples_of(data.train)
+        object.__setattr__(task, "data", lambda: (data.train, data.test))
         own = {name: getattr(self.pattern, name) for name in ("rounds", "local_epochs", "local_steps", "privacy")}
-        batch = min(offer.batch, len(data[0]))
+        batch = min(offer.batch, len(data.train))
         config = Config(
             task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
         )
@@ -157,30 +157,70 @@ class SiteTrainer:
                     "values at the site. Use the same pretrained weights and constants."
                 )
 
+    def _check_encodings(self, datasets: tuple[Any, Any]) -> None:
+        public = self.offer.encodings
+        own = encodings.digest_encodings(self.task, self.model, datasets)
+        if different := encodings.differing(own, public):
+            raise Refused(f"The site differs from the server in {different}. {encodings.REMEDY}")
+        self.private_encodings = {path: digest for path, digest in own.items() if path not in public}
+        attributes = encodings.attributes_of(self.task)
+        declared = {f"self.{name}" for name, value in attributes.items() if encodings.is_declaration(value)}
+        is_public = {*own.values()} <= {*public.values()}
+        self.is_verified = bool(declared & own.keys()) and is_public and not self.inferred_tables
+
     def _withheld_tensors(self, running: Collection[str]) -> list[str]:
         aliases: dict[str, Any] = {}
         for name, first in first_names(self.model).items():
             aliases.setdefault(first, []).append(name)
         return [name for name in self.file.withheld(aliases) if name in self.params or name in running]
 
-    def ready(self) -> Ready:
+    def ready(self, keyed_encodings: dict[str, encodings.Digests]) -> Ready:
         pattern, weight = self.pattern, 1.0
         if pattern.secure and not pattern.privacy:
             some = np.arange(min(self.examples, self.offer.batch))
             weight = count_examples(self.task, self.batches(some)) / len(some) or 1.0
         examples = 0 if pattern.privacy.level == "client" else self.examples
         return Ready(
-            examples, weight, list(self.global_model.running), self.withheld, self.shares_loss, self.shared_metrics
+            examples=examples,
+            weight_per_example=weight,
+            running=list(self.global_model.running),
+            withheld=self.withheld,
+            shares_loss=self.shares_loss,
+            metrics=self.metrics.inputs,
+            sums=self.facts.sums if any(self.metrics.inputs.values()) else {},
+            encodings=keyed_encodings,
+            is_verified=self.is_verified,
+            saves_model=bool(self.file.model_dir),
         )
+
+    def warnings(self) -> Iterator[str]:
+        """Yield what the site's operator should know about this run."""
+        yield from self.facts.warnings
+        if not self.is_verified:
+            yield encodings.UNVERIFIED
+        if self.inferred_tables and self.pattern.privacy:
+            yield INFERRED_TYPES
+        if self.file.budget is not None and self.metrics.inputs:
+            yield (
+                f"The privacy budget does not cover the shared metrics ({', '.join(self.metrics.inputs)}). They are "
+                "exact, so the validation records are not protected. Remove them from share_metrics to withhold them."
+            )
+        for metric, sums in self.metrics.inputs.items():
+            if self.metrics.size(metric) > 2:
+                yield f"Sharing {metric} sends all {self.metrics.size(metric):,} sums and counts of {', '.join(sums)}."
+        if 0 < self.pattern.secure.threshold < MIN_SECURE_CLIENTS and self.file.secure_threshold is None:
+            yield "A secure sum may have only two sites, which can read each other's update. Set secure_threshold."
+
+    @functools.cached_property
+    def run_digest(self) -> str:
+        """A digest of the offer in the form of protocol 1, so that stored residuals outlast an upgrade."""
+        offer = msgspec.to_builtins(self.offer) | {"version": 1}
+        del offer["encodings"]
+        return hashlib.sha256(encode((offer, self.withheld))).hexdigest()
 
     @property
     def shares_loss(self) -> bool:
         return TRAIN_LOSS in self.file.share_metrics and not self.pattern.privacy
-
-    @property
-    def shared_metrics(self) -> list[str]:
-        is_large = len(self.test_batches.dataset) >= self.file.min_examples
-        return sorted({*self.file.share_metrics} - {TRAIN_LOSS}) if is_large else []
 
     def receive(self, tensors: bytes, number: int | None = None) -> None:
         """Load the global model for round ``number``, or for an evaluation, for which it is never compressed."""
@@ -210,13 +250,19 @@ class SiteTrainer:
 
     def evaluate(self) -> Metrics:
         """Return the validation metrics of the received model that the site shares."""
-        examples, shared = len(self.test_batches.dataset), self.shared_metrics
-        if not shared:
-            return Metrics({}, 0)
-        everything = np.arange(examples)
-        totals = evaluate_examples(self.training, self.facts, self.buffers, self.test_batches, everything)
-        values = {name: value for name, value in totals.summary().items() if name in shared}
-        return Metrics(values, examples, float(totals.counts["loss"]) if "loss" in shared else 0.0)
+        if not self.metrics.inputs:
+            return Metrics({})
+        examples = len(self.test_batches.dataset)
+        totals = evaluate_examples(self.training, self.facts, self.buffers, self.test_batches, np.arange(examples))
+        return Metrics({metric: self.metrics.pack(metric, totals, examples) for metric in self.metrics.inputs})
+
+    @functools.cached_property
+    def why_diverged(self) -> str:
+        """The likely cause of a non-finite update. It may point to a record, so it is only for the site's operator."""
+        for index in range(self.examples):
+            if missing := self.batches.missing(self.batches(np.array([index]))):
+                return f"Training diverged. In training example {index}, {missing}"
+        return "Training diverged. Check the data for extreme values, or ask for a lower learning rate."
 
     def _load(self, indices: Indices) -> Any:
         return self.batches(indices - self.first)

@@ -125,7 +125,7 @@ class DeployedFederated(Federated):
         events = [event for event in events if event.kind in ("privacy", "participation")]
         counts = [event.values["updates"] for event in events if event.kind == "participation"]
         table = ReportTable(("site", "updates used"), list(counts[-1].items()) if counts else [])
-        text = "Validation metrics are the mean of the metrics that sites share, weighted by their examples."
+        text = "Validation metrics are computed from the sums and counts that sites share."
         return [*about_privacy(events), Section("Sites", text, tables=[table])]
 
     @property

@@ -70,7 +70,7 @@ class Secure:
 
     Args:
         enabled: Whether to use secure aggregation.
-        threshold: The number of clients that must complete a round, or 0 for the smallest majority.
+        threshold: The number of clients that must complete a round, or 0 for a majority of at least three.
         range: The largest absolute value in a client's update. Updates are rounded to multiples of ``range / 2**31``.
 
     Raises:
@@ -83,7 +83,7 @@ class Secure:
     presets: ClassVar[Mapping[str, Secure]]
 
     enabled: bool = option_field(False, "Hide individual updates from the server.")
-    threshold: int = option_field(0, "Clients that must complete a round. 0 selects the smallest majority.")
+    threshold: int = option_field(0, "Clients that must complete a round. 0 selects a majority of at least 3.")
     range: float = option_field(64.0, "Largest absolute value in an update. The fixed-point step is range / 2**31.")
 
     def __post_init__(self) -> None:
@@ -96,7 +96,7 @@ class Secure:
 
     def threshold_for(self, clients: int) -> int:
         """Return the threshold for a round to which this many ``clients`` are invited."""
-        return self.threshold or clients // 2 + 1
+        return self.threshold or max(clients // 2 + 1, MIN_SECURE_CLIENTS)
 
     def check_clients(self, clients: int) -> None:
         """Raise ConfigError unless rounds of this many ``clients`` are possible and safe."""

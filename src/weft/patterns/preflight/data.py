@@ -12,7 +12,7 @@ from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.shard_sampler import ShardSampler
-from weft.data.shards import MB, Index, Shards
+from weft.data.shards import MB, Index, Shards, inferred_tables
 from weft.data.train_test_overlap import count_leaked
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.patterns.base import Pattern
@@ -24,6 +24,11 @@ from weft.patterns.training.data_feed import as_indexable, read_validation_strea
 from weft.patterns.training.loading.dataset_state import DatasetState
 from weft.patterns.training.loading.streams import count_shards, length_of, name_of, stream_of
 from weft.task import Task
+
+INFERRED_TYPES = (
+    "A table's types are inferred from its records, so one record can change how the others are read. Differential "
+    "privacy does not cover that. Declare the columns with Shards(..., schema=weft.data.Schema(...))."
+)
 
 
 class Data(NamedTuple):
@@ -42,17 +47,21 @@ class Data(NamedTuple):
 
 def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
     name = type(task).__name__
-    pair = task.data()
+    with inferred_tables() as inferred:
+        pair = task.data()
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
         raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
     train, test = pair
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
     warnings: list[str] = []  # the readers add to it during the trial step
     warn = warnings.append
-    indexes = {  # the copies of a file on several hosts have different modification times
-        key: one.same(known[key], warn) if key in known else one.scan(warn, checksums=is_spread)
-        for key, one in shards.items()
-    }
+    with inferred_tables() as also_inferred:
+        indexes = {  # the copies of a file on several hosts have different modification times
+            key: one.same(known[key], warn) if key in known else one.scan(warn, checksums=is_spread)
+            for key, one in shards.items()
+        }
+    if pattern.workload.has_private_data and (inferred or also_inferred):
+        warn(INFERRED_TYPES)
     train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
@@ -74,6 +83,9 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         )
     partitioner = parse_partitioner(config.partition)
     streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
+    if "training" in indexes and pattern.workload.num_clients is not None:
+        train = train.for_random_access()
+        streams = ""
     is_divided = first is not None and config.partition == DIVIDED
     if is_divided:
         check_divisible(train, config, pattern)

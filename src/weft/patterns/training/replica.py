@@ -18,6 +18,7 @@ from weft.data.load_balancing import Balancer
 from weft.data.partition import Indices
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
+from weft.data.shards import Shards
 from weft.errors import CheckpointError, DataError, TaskError
 from weft.machine.resource_usage import PeakMemory
 from weft.patterns.base import Pattern
@@ -110,6 +111,8 @@ class Replica(WorkerModel):
         #: The parameters that the optimizer updates. An exchange may narrow this to a subset.
         self.stepped: Mapping[str, nn.Parameter] = self.params
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
+        if isinstance(train, Shards) and ctx.pattern.workload.num_clients is not None:
+            train = as_indexable(train, ctx.facts.indexes["training"], partial(report_once, ctx)).for_random_access()
         self.train = train
         self.feed = make_feed(train, ctx, self._training_set(train), self._pieces)
         test = as_indexable(test, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))

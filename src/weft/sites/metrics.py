@@ -1,0 +1,134 @@
+"""Validation metrics between sites. Sites send (sum, count) pairs, and the server runs ``summarise`` on their total."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Collection, Mapping
+
+import numpy as np
+import torch
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from weft.errors import TaskError
+from weft.patterns.preflight.metrics import is_same
+from weft.patterns.training.evaluation import MetricTotals
+from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
+from weft.sites.messages import Evaluate, encode
+from weft.task import Task
+
+Shapes = Mapping[str, tuple[int, ...]]
+
+PROBES = 16
+MAX_VALUES = 1 << 19  # in one answer
+LIMB = 2.0**48  # a masked value has an integer part and a fraction of this size, which leaves room for the sum
+
+
+class SharedMetrics:
+    """A converter between a task's totals and the values that are sent for each shared metric.
+
+    Args:
+        task: An instance whose ``data`` was never called, as on the server.
+        shapes: The shape of every sum that ``evaluate`` returns.
+        inputs: The sums from which each shared metric is computed. Only these leave a site. A metric without inputs
+            cannot be computed on the server, and is sent as the pair (value * weight, weight).
+    """
+
+    def __init__(self, task: Task, shapes: Shapes, inputs: Mapping[str, list[str]]) -> None:
+        self.task = task
+        self.shapes = shapes
+        self.inputs = dict(inputs)
+
+    @classmethod
+    def probe(cls, task: Task, task_with_data: Task, shapes: Shapes, metrics: Collection[str]) -> SharedMetrics:
+        """Find the inputs of each metric by changing one sum at a time, in random totals that reveal no data."""
+        inputs = {metric: {metric} & shapes.keys() for metric in metrics}
+        needs_data = set()
+        stand_ins = _random_totals(task, shapes)
+        for seed in range(1, PROBES + 1):
+            totals = _random_totals(task_with_data, shapes, seed)
+            with_data = _try_summary(totals)
+            totals.task = task
+            before = _try_summary(totals)
+            needs_data |= _changed(with_data, before, metrics)
+            original = totals.flat.clone()
+            for name in shapes:
+                totals.sums[name].copy_(stand_ins.sums[name])
+                totals.counts[name].copy_(stand_ins.counts[name])
+                after = _try_summary(totals)
+                totals.flat.copy_(original)
+                for metric in _changed(before, after, before.keys() & after.keys() & inputs.keys()):
+                    inputs[metric].add(name)
+
+        needs_data |= {*metrics} - _try_summary(stand_ins).keys()
+        shared = cls(task, shapes, {metric: sorted(names) for metric, names in inputs.items()})
+        for metric in metrics:
+            if metric in needs_data or shared.size(metric) * len(metrics) > MAX_VALUES:
+                shared.inputs[metric] = []
+        return shared
+
+    def size(self, metric: str) -> int:
+        return sum(math.prod(self.shapes[name]) + 1 for name in self.inputs[metric]) or 2
+
+    def pack(self, metric: str, totals: MetricTotals, examples: int) -> list[float]:
+        """Return what a site with these totals over this many validation ``examples`` sends for ``metric``."""
+        expected = totals.summary()[metric]
+        if not self.inputs[metric]:
+            weight = float(totals.counts.get(metric, examples))
+            return [0.0, 0.0] if math.isnan(expected) else [expected * weight, weight]
+        values = torch.cat(self._views(metric, totals)).tolist()
+        if not is_same(self.compute(metric, values), expected):
+            raise TaskError(
+                f"The server cannot compute the metric {metric!r} from the sums {self.inputs[metric]}. Make summarise "
+                "depend only on its argument, or remove the metric from share_metrics."
+            )
+        return values
+
+    def compute(self, metric: str, values: list[float]) -> float:
+        """Return the metric, given the sum of the sites' results of ``pack``."""
+        if not self.inputs[metric]:
+            return values[0] / values[1] if values[1] else math.nan
+        totals = _random_totals(self.task, self.shapes)  # they stand in for the sums that stay at the sites
+        views = self._views(metric, totals)
+        torch._foreach_copy_(views, totals.flat.new_tensor(values).split([len(view) for view in views]))
+        return _try_summary(totals).get(metric, math.nan)
+
+    def _views(self, metric: str, totals: MetricTotals) -> list[torch.Tensor]:
+        return [part[name].view(-1) for name in self.inputs[metric] for part in (totals.sums, totals.counts)]
+
+    def terms(self, request: Evaluate, roster: Mapping[str, ec.EllipticCurvePublicKey], threshold: int) -> Terms:
+        """Return the terms of a secure evaluation, which bind the masks to the model and the metrics."""
+        context = hashlib.sha256(encode((request.tensors, request.sites, request.metrics))).digest()
+        layout = RingLayout(2 * sum(map(self.size, request.metrics)), 0)
+        return Terms(roster, max(threshold, len(roster) // 2 + 1), layout, context)
+
+
+def to_ring(values: list[float]) -> RingVector | None:
+    """Encode values for a secure sum. Return None if one is too large or not finite."""
+    if not (np.abs(values) < LIMB).all():
+        return None
+    fractions, integers = np.modf(values)
+    limbs = np.concatenate([integers, np.rint(fractions * LIMB)]).astype("<i8")
+    return RingVector(RingLayout(len(limbs), 0), limbs.tobytes())
+
+
+def from_ring(vector: RingVector) -> list[float]:
+    integers, fractions = vector.wide.view("<i8").reshape(2, -1)
+    return list(map(float, integers + fractions / LIMB))
+
+
+def _random_totals(task: Task, shapes: Shapes, seed: int = 0) -> MetricTotals:
+    totals = MetricTotals(task, shapes)
+    totals.flat.uniform_(0, 6, generator=torch.Generator().manual_seed(seed)).exp_().round_()
+    return totals
+
+
+def _try_summary(totals: MetricTotals) -> dict[str, float]:
+    try:
+        return totals.summary()
+    except Exception:  # summarise may reject made-up totals, or need an attribute that data() sets
+        return {}
+
+
+def _changed(before: Mapping[str, float], after: Mapping[str, float], metrics: Collection[str]) -> set[str]:
+    return {name for name in metrics if not is_same(before.get(name, math.nan), after.get(name, math.nan))}

@@ -1,0 +1,50 @@
+"""Loading of a site's task and data."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from weft.config import Config, TaskRef
+from weft.data.seeding import key_int
+from weft.data.shards import Reader, Shards, inferred_tables
+from weft.errors import DataError
+from weft.job.task_loading import load_task, mark_private
+from weft.patterns.training.batches import check_map_style
+from weft.patterns.training.data_feed import read_validation_stream
+from weft.patterns.training.devices import choose_device
+from weft.patterns.training.rng_state import seed_everything
+from weft.patterns.training.task_device import assign_device
+from weft.sites.site_file import SiteFile
+from weft.task import Task
+
+
+class SiteData(NamedTuple):
+    task: Task
+    train: Any
+    test: Any
+    inferred_tables: list[str]  # those that were read without a schema
+
+
+def load_site_data(ref: TaskRef, seed: int, file: SiteFile) -> SiteData:
+    """Load the task and its map-style datasets. Raise DataError if the site has too few examples."""
+    task = load_task(ref)
+    mark_private(task)
+    assign_device(task, choose_device(Config(task=ref, pattern="federated", device=file.device)).device)
+    seed_everything(key_int(seed, "data"))
+    train: Any
+    test: Any
+    with inferred_tables() as inferred:
+        try:
+            train, test = task.data()
+        except OSError as error:
+            raise DataError(f"{ref.name}.data cannot read the site's data: {error}. Check task_options.") from error
+        if isinstance(train, Shards):
+            train = Reader(train, train.scan()).for_random_access()
+        if isinstance(test, Shards):
+            test = Reader(test, test.scan())
+    examples = check_map_style(train, "training", task)
+    if examples < file.min_examples:
+        raise DataError(
+            f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
+        )
+    return SiteData(task, train, read_validation_stream(test, seed), inferred)
