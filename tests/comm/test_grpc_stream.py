@@ -128,7 +128,7 @@ def link(tmp_path, monkeypatch):
 def test_a_transfer_that_outlasts_the_timeout_completes(link, direction):
     send, receiver = link.ends[direction]
     link.proxy.bytes_per_s = 600_000  # about 100 kbit/s with the real timeouts
-    data = os.urandom(30 * grpc_stream.CHUNK_BYTES + 1)  # the last chunk is as short as a heartbeat
+    data = os.urandom(15 * grpc_stream.CHUNK_BYTES + 1)  # the last chunk is as short as a heartbeat
     send(data)
     received = start(receiver.receive, LIMIT)
     wait_until(lambda: link.server.is_transferring)
@@ -155,7 +155,7 @@ def test_a_large_last_message_waits_for_a_busy_site(link):
     wait_until(lambda: link.server.is_transferring)
     wait_until(lambda: not link.server.is_transferring)
     time.sleep(SILENCE_S)
-    assert link.site._inbox.qsize() * grpc_stream.CHUNK_BYTES < 2 << 20  # its size has not been checked yet
+    assert link.site._inbox.qsize() * grpc_stream.CHUNK_BYTES < 4 << 20  # its size has not been checked yet
     assert receive(link.site) == data
 
 

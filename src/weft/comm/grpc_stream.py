@@ -4,8 +4,8 @@ The site opens the only connection. Each side trusts exactly the certificates th
 its length followed by chunks, so that its size is checked before it is read and is not limited by gRPC.
 
 Between messages, each side sends heartbeats, which hold the number of chunks that it has received. A peer is lost when
-neither a chunk nor a heartbeat arrives. gRPC's pings cannot decide that: they need a round trip, and on a slow link they
-wait for minutes behind the data in a proxy's buffers.
+neither a chunk nor a heartbeat arrives. gRPC's pings cannot decide that: they need a round trip, and on a slow link
+they wait for minutes behind the data in a proxy's buffers.
 
 gRPC starts threads, so never import this module in a process that forks afterward.
 """
@@ -35,7 +35,7 @@ except ImportError as error:
     raise ConfigError('Training between sites needs gRPC. Install it with pip install "weft[sites]".') from error
 
 SERVICE, METHOD = "weft.Sites", "Connect"
-CHUNK_BYTES = 1 << 16  # one chunk per SILENCE_S is the slowest link that works
+CHUNK_BYTES = 1 << 17  # smaller chunks cost CPU time, and the slowest link that works carries one per SILENCE_S
 LENGTH_BYTES = 8  # a heartbeat is shorter, which tells the two apart
 READ_AHEAD_CHUNKS = 16
 FLUSH_S = 1.0
@@ -61,8 +61,10 @@ class Unreachable(PeerLost):
     """Raised when no connection to the server could be made. The message has the reason."""
 
 
-def _spawn(target: Callable[..., object], *args: object) -> None:
-    threading.Thread(target=target, args=args, daemon=True).start()
+def _spawn(target: Callable[..., object], *args: object) -> threading.Thread:
+    thread = threading.Thread(target=target, args=args, daemon=True)
+    thread.start()
+    return thread
 
 
 class _Stream:
@@ -184,6 +186,11 @@ class ServerStream(_Stream):
         is_incomplete = self._missing_bytes > 0 or self._delivered < self._sent
         return is_incomplete and self._stalled_s <= SILENCE_S and self.is_open()
 
+    def _write_all(self, write: Callable[[bytes | None], None]) -> None:
+        for chunk in self._write():
+            write(chunk)
+        write(None)
+
     def _send_all(self, messages: Iterator[bytes]) -> None:
         try:
             for message in messages:
@@ -201,11 +208,15 @@ def listen(
     ``session`` runs in a thread for each connection, and yields the messages to send. A yield only queues its message.
     """
 
-    def handle(chunks: Iterator[bytes], context: Any) -> Iterator[bytes]:
+    def handle(chunks: Iterator[bytes], context: Any, write: Callable[[bytes | None], None]) -> None:
         stream = ServerStream(chunks, context)
         _spawn(stream._send_all, session(stream))
-        return stream._write()
+        _spawn(stream._write_all, write)
+        stream._ended.wait()
 
+    # gRPC then passes ``write``. A write to a lost site can block for hours, which in a thread of the pool would use up
+    # a connection and keep the process from exiting.
+    handle.experimental_non_blocking = True  # type: ignore[attr-defined]
     trusted = [site.pem for site in sites]
     threads = 4 * len(trusted)  # a site may reconnect before its old connection has timed out
     handler = grpc.method_handlers_generic_handler(SERVICE, {METHOD: grpc.stream_stream_rpc_method_handler(handle)})
@@ -255,4 +266,4 @@ class ClientStream(_Stream):
 
     def __exit__(self, *exc: object) -> None:
         self._outbox.put(None)
-        self._channel.close()
+        _spawn(self._channel.close).join(FLUSH_S)  # it blocks while a write to a lost server is pending
