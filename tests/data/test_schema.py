@@ -13,7 +13,7 @@ from pyarrow import parquet
 
 from weft.data import Column, Schema, Shards
 from weft.data.formats import Csv, Lines, Npy
-from weft.data.shards import Index, Reader, inferred_tables
+from weft.data.shards import Index, Reader, scanned_schemas
 from weft.errors import ConfigError, DataError
 
 COLUMNS = {"age": float, "icd9": str, "visits": Column(int, fill=0), "ward": Column(categories=["icu", "cardio"])}
@@ -168,12 +168,19 @@ def test_invalid_declarations_are_rejected(path):
             read(path, TEXT, format=format)
 
 
-def test_inferred_tables_lists_tables_without_a_schema(path):
-    with inferred_tables() as outer:
-        with inferred_tables() as inner:
+def test_scans_of_tables_are_collected(path):
+    with scanned_schemas() as outer:
+        with scanned_schemas() as inner:
             read(path, TEXT)
             Shards(path, format=Lines()).scan()
         Shards(path).scan()
         Shards(path).scan()
-    assert inner == []
-    assert outer == [str(path)]
+    assert inner == [SCHEMA]
+    assert outer == [SCHEMA, None, None]
+
+
+def test_markers_and_categories_match_numbers_by_value(path):
+    path.write_text("dose,label\n-999.0,1.0\n-999,0\n2,1\n")
+    schema = Schema({"dose": Column(float, missing=[-999], fill=np.float64(0.5)), "label": Column(categories=[0, 1])})
+    assert [list(column) for column in Shards(path, schema=schema).read().values()] == [[0.5, 0.5, 2], [1, 0, 1]]
+    assert repr(Column(float, fill=0)) == repr(Column(float, fill=0.0))

@@ -1,6 +1,7 @@
 """Sites agree on what their data means, and their metrics add up to those of the pooled data."""
 
 import json
+import math
 from types import SimpleNamespace
 
 import numpy as np
@@ -71,6 +72,23 @@ def test_a_secure_evaluation_never_isolates_one_site(tmp_path, consortium):
     assert isinstance(consortium.ask({"east": messages.Evaluate(b"")})["east"].body, messages.Declined)
 
 
+def test_a_maximum_and_moments_are_computed_from_their_own_sums():
+    groups = [f"group {k:02}" for k in range(20)]
+
+    class Statistics(Clinic):
+        def summarise(self, totals):
+            means = super().summarise(totals)
+            spread = math.sqrt(means["yy"] - means["y"] ** 2)
+            return {"worst": max(means[name] for name in groups), "mean": means["y"], "spread": spread}
+
+    sums = {"loss": 1, "y": 6, "yy": 50} | {name: k for k, name in enumerate(groups)}
+    shared = SharedMetrics.probe(Statistics(), Statistics(), dict.fromkeys(sums, ()), ["worst", "mean", "spread"])
+    totals = MetricTotals(Statistics(), shared.shapes)
+    totals.add({name: (torch.tensor(value), 2) for name, value in sums.items()})
+    assert shared.inputs == {"worst": groups, "mean": ["y"], "spread": ["y", "yy"]}
+    assert [shared.compute(name, shared.pack(name, totals, 2)) for name in shared.inputs] == [9.5, 3, 4]
+
+
 def test_a_metric_that_needs_a_sites_attribute_is_averaged():
     class Scaled(Clinic):
         def summarise(self, totals):
@@ -111,8 +129,8 @@ def test_a_private_run_accepts_shards_without_a_schema_and_warns(tmp_path, conso
     consortium.serve(pattern, Undeclared())
     assert distance(consortium.train(0), consortium.train(1)) > 0
     assert "types are inferred" in consortium.log("north")
-    weft.run(Undeclared(str(tmp_path / "east")), pattern, cluster="inprocess", workers=1, run_dir=tmp_path / "run")
-    assert "types are inferred" in (tmp_path / "run" / "plan.json").read_text()
+    with pytest.warns(UserWarning, match="types are inferred"):
+        weft.run(Undeclared(str(tmp_path / "east")), pattern, cluster="inprocess", workers=1, run_dir=tmp_path / "run")
 
 
 def test_shards_for_clients_must_fit_their_buffer(tmp_path):
@@ -169,6 +187,9 @@ def difference(tasks, models):
         (lambda names: [*names, "one per record"], ""),
         (lambda names: names * 5, ""),
         (json.dumps, ""),
+        (lambda names: [f"{name}.JPG" for name in names], ""),
+        (lambda names: {k: 10 * len(name) for k, name in enumerate(names)}, ""),
+        (lambda names: [f"{name}.max" for name in names], "self.value"),
     ],
 )
 def test_encodings_are_told_apart_from_data(make, expected):

@@ -49,13 +49,18 @@ class Column:
             object.__setattr__(self, "missing", _texts("missing", self.missing))
             _texts("categories and missing", [*self.categories, *self.missing])
         try:
-            self.converter(".")
+            convert = self.converter(".")
         except ValueError as error:
             raise ConfigError(f"Column: fill={self.fill!r} {error}.") from None
+        if self.fill is not None and not self.categories:  # so that 0 and 0.0 are the same declaration
+            object.__setattr__(self, "fill", convert(None))
 
     def converter(self, decimal: str) -> Callable[[Any], Any]:
         """Return a function that converts one cell, or raises ValueError with the rest of a sentence about the cell."""
         indices = {category: index for index, category in enumerate(self.categories)}
+        missing = {*(self.missing or ())}
+        is_numeric = self.type in ("float", "int")
+        missing_numbers = {float(text) for text in missing if is_numeric and NUMBER.fullmatch(text)}
 
         def parse(text: str, decimal: str) -> Any:
             if not text.isascii() and not is_utf8(text):
@@ -76,8 +81,10 @@ class Column:
             if isinstance(cell, (list, dict, bytes)):
                 raise ValueError("is neither a number nor text. Fix the value")
             text = canonical(cell)
-            if cell is not None and cell == cell and text not in (self.missing or ()):
-                return parse(text, decimal)
+            if cell is not None and cell == cell and text not in missing:
+                value = parse(text, decimal)
+                if value not in missing_numbers:
+                    return value
             if fill is None:
                 raise ValueError("is a missing value. Fill it in, or declare a replacement with Column(fill=...)")
             return fill
@@ -126,6 +133,8 @@ def _texts(what: str, values: Any) -> tuple[str, ...]:
 
 
 def _look_up(text: str, values: Mapping[Any, int]) -> int:
+    if text not in values:
+        text = re.sub(r"^(-?\d+)\.0+$", r"\1", text)  # pandas writes integers as floats if one is missing
     if text not in values:
         raise ValueError(f"is not one of {shortened(str(list(values)), 200)}. Fix the value or the schema")
     return values[text]

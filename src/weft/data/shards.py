@@ -48,16 +48,16 @@ PROGRESS_FILES = 100  # files between progress messages
 OUTAGE_S = 6 * 3600  # how long a reader waits for an object store
 DECLARATION = "weft.schema"  # the only key of ``Index.schema`` if the table is declared
 
-_collectors: ContextVar[tuple[list[str], ...]] = ContextVar("inferred_tables", default=())
+_collectors: ContextVar[tuple[list[Schema | None], ...]] = ContextVar("scanned_schemas", default=())
 
 
 @contextmanager
-def inferred_tables() -> Iterator[list[str]]:
-    """Yield a list that collects the path of each table that this thread scans without a schema inside the block."""
-    paths: list[str] = []
-    token = _collectors.set((*_collectors.get(), paths))
+def scanned_schemas() -> Iterator[list[Schema | None]]:
+    """Yield a list that collects the schema of each table that this thread scans, or None if its types are inferred."""
+    schemas: list[Schema | None] = []
+    token = _collectors.set((*_collectors.get(), schemas))
     try:
-        yield paths
+        yield schemas
     finally:
         _collectors.reset(token)
 
@@ -251,9 +251,9 @@ class Shards:
         assert schema is not None
         if self.schema:
             schema = {DECLARATION: self._declaration()}
-        elif isinstance(format, Csv | Parquet):  # in Parquet, one null turns a column of integers into floats
+        if self.schema or isinstance(format, Csv | Parquet):  # in Parquet, one null turns integers into floats
             for collected in _collectors.get():
-                collected += sorted(set(paths) - set(collected))
+                collected.append(self.schema)
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
             others = f", and neither does any other of the {len(paths)} files" if len(paths) > 1 else ""

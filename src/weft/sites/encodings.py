@@ -29,9 +29,11 @@ Digests = dict[str, bytes]  # by attribute path
 DIGEST_BYTES = 16
 MAX_DEPTH = 3
 #: The names of attributes that describe a machine, and of lists that identify records.
-MACHINE_NAME = re.compile(r"^_|(^|_)(path|file|dir|folder|root|device|version|training)s?(_|$)", re.IGNORECASE)
+MACHINE_NAME = re.compile(r"(\b|_)(path|file|dir|folder|root|device|version|training)s?$", re.IGNORECASE)
 RECORDS_NAME = re.compile(r"(\b|_)(ids|texts)$")
-FILE_NAME = re.compile(r"\.[a-z]\w{1,3}$")
+FILE_NAME = re.compile(
+    r"\.(jpe?g|png|tiff?|bmp|webp|dcm|nii|svs|wav|flac|mp[34]|[ct]sv|jsonl?|parquet|txt|np[yz]|pt|h5|gz)$", re.I
+)
 REMEDY = (
     "Use the same value everywhere, for example by declaring it in the task's file. If it is meant to differ between "
     "sites, add it to the task's local_attributes."
@@ -73,16 +75,16 @@ def attributes_of(task: Task) -> dict[str, Any]:
     return {name: value for owner in (*reversed(type(task).__mro__), task) for name, value in vars(owner).items()}
 
 
-def is_declaration(value: object) -> bool:
-    """Return True for a schema or a tokenizer, which determines an encoding completely."""
-    return isinstance(value, Schema) or hasattr(type(value), "get_vocab")
+def is_tokenizer(value: object) -> bool:
+    return hasattr(type(value), "get_vocab")
 
 
 def _search(
     path: str, value: Any, sizes: Collection[int], is_model: bool, depth: int = 0
 ) -> Iterator[tuple[str, object]]:
     """Yield the encodings in ``value`` and its attributes. Paths never contain dict keys, which could be data."""
-    if MACHINE_NAME.search(path.rpartition(".")[2]) or isinstance(value, type | ModuleType | nn.Module):
+    is_internal = path.rpartition(".")[2].startswith("_" if depth or is_model else "__")
+    if is_internal or MACHINE_NAME.search(path) or isinstance(value, type | ModuleType | nn.Module):
         return
     if is_model and isinstance(value, int | float | str):
         yield path, value if isinstance(value, str) else float(value)
@@ -102,7 +104,7 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
     """
     if isinstance(value, Schema):
         return value
-    if is_declaration(value):
+    if is_tokenizer(value):
         return sorted(value.get_vocab().items())
     if hasattr(type(value), "class_encode_column"):  # a Hugging Face dataset
         return sorted(
@@ -113,8 +115,8 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
         return None
 
     if isinstance(value, Mapping):
-        for numbers, names in ((value.values(), value.keys()), (value.keys(), value.values())):
-            if _is_numbering(numbers) and all(isinstance(name, str | Integral) for name in names):
+        for numbers, names, kinds in ((value.values(), value, (str, Integral)), (value, value.values(), (str,))):
+            if _is_numbering(numbers) and all(isinstance(name, kinds) for name in names):
                 return sorted(zip(map(int, numbers), map(str, names)))
         children: Iterable[tuple[object, object]] = value.items()
     elif is_array and path.endswith(("classes_", "categories_")):  # scikit-learn's, which may be numbers
@@ -137,11 +139,10 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
 
 
 def _is_numbering(values: Collection[Any]) -> bool:
-    """Return True for consecutive integers from about 0. A vocabulary may reserve the first few."""
+    """Return True for several consecutive integers from about 0. A vocabulary may reserve the first few."""
     if not all(isinstance(value, Integral) for value in values):
         return False
-    first = min(values)
-    return first <= 4 and sorted(values) == list(range(first, first + len(values)))
+    return min(values) <= 4 and len({*values}) == max(values) - min(values) + 1 > 1
 
 
 def key_digests(digests: Digests, identity: Identity, others: Iterable[Party], run: str) -> dict[str, Digests]:

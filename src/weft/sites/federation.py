@@ -334,7 +334,7 @@ class Federation:
             if not shared.inputs[metric]:
                 self.warn_once(
                     f"The validation {metric[:100]} is a weighted mean over the sites, which may differ from its value "
-                    "on the pooled data. Either summarise needs more than its argument, or its sums are too large."
+                    "on the pooled data. summarise needs attributes, rejects made-up totals, or has too large sums."
                 )
         return result
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import math
 from collections.abc import Collection, Mapping
 
@@ -19,7 +20,8 @@ from weft.task import Task
 
 Shapes = Mapping[str, tuple[int, ...]]
 
-PROBES = 16
+#: Factors for a sum and its count. The extreme ones find the inputs of a maximum or a minimum.
+PERTURBATIONS = ((1, 1.1), (1e4, 1), (1e-4, 1))
 MAX_VALUES = 1 << 19  # in one answer
 LIMB = 2.0**48  # a masked value has an integer part and a fraction of this size, which leaves room for the sum
 
@@ -42,25 +44,24 @@ class SharedMetrics:
     @classmethod
     def probe(cls, task: Task, task_with_data: Task, shapes: Shapes, metrics: Collection[str]) -> SharedMetrics:
         """Find the inputs of each metric by changing one sum at a time, in random totals that reveal no data."""
-        inputs = {metric: {metric} & shapes.keys() for metric in metrics}
-        needs_data = set()
-        stand_ins = _random_totals(task, shapes)
-        for seed in range(1, PROBES + 1):
-            totals = _random_totals(task_with_data, shapes, seed)
-            with_data = _try_summary(totals)
-            totals.task = task
-            before = _try_summary(totals)
-            needs_data |= _changed(with_data, before, metrics)
-            original = totals.flat.clone()
-            for name in shapes:
-                totals.sums[name].copy_(stand_ins.sums[name])
-                totals.counts[name].copy_(stand_ins.counts[name])
-                after = _try_summary(totals)
-                totals.flat.copy_(original)
-                for metric in _changed(before, after, before.keys() & after.keys() & inputs.keys()):
-                    inputs[metric].add(name)
+        if not metrics or type(task).summarise is Task.summarise:
+            return cls(task, dict.fromkeys(["loss", *metrics], ()), {metric: [metric] for metric in metrics})
+        totals = _random_totals(task, shapes)
+        before = _try_summary(totals)
+        with_data = _try_summary(_random_totals(task_with_data, shapes))
+        needs_data = _changed(before, with_data, metrics) | ({*metrics} - before.keys())
 
-        needs_data |= {*metrics} - _try_summary(stand_ins).keys()
+        inputs = {metric: {metric} & shapes.keys() for metric in metrics}
+        original = totals.flat.clone()
+        other = _random_totals(task, shapes, seed=1)
+        for name, (of_sum, of_count) in itertools.product(shapes, PERTURBATIONS):
+            totals.sums[name].copy_(other.sums[name] * of_sum)
+            totals.counts[name].mul_(of_count)
+            after = _try_summary(totals)
+            totals.flat.copy_(original)
+            for metric in _changed(before, after, after.keys() & inputs.keys()):
+                inputs[metric].add(name)
+
         shared = cls(task, shapes, {metric: sorted(names) for metric, names in inputs.items()})
         for metric in metrics:
             if metric in needs_data or shared.size(metric) * len(metrics) > MAX_VALUES:
@@ -79,19 +80,24 @@ class SharedMetrics:
         values = torch.cat(self._views(metric, totals)).tolist()
         if not is_same(self.compute(metric, values), expected):
             raise TaskError(
-                f"The server cannot compute the metric {metric!r} from the sums {self.inputs[metric]}. Make summarise "
-                "depend only on its argument, or remove the metric from share_metrics."
+                f"The server cannot compute the metric {metric!r} from the sums {self.inputs[metric]}. Return all of "
+                "its inputs from evaluate as one tensor with that name, or remove it from share_metrics."
             )
         return values
 
     def compute(self, metric: str, values: list[float]) -> float:
         """Return the metric, given the sum of the sites' results of ``pack``."""
-        if not self.inputs[metric]:
+        if not self.inputs[metric] or type(self.task).summarise is Task.summarise:
             return values[0] / values[1] if values[1] else math.nan
-        totals = _random_totals(self.task, self.shapes)  # they stand in for the sums that stay at the sites
+        # Random numbers stand in for the sums that stay at the sites, or else NaN, which math.sqrt accepts.
+        totals = _random_totals(self.task, self.shapes)
         views = self._views(metric, totals)
-        torch._foreach_copy_(views, totals.flat.new_tensor(values).split([len(view) for view in views]))
-        return _try_summary(totals).get(metric, math.nan)
+        for _ in range(2):
+            torch._foreach_copy_(views, totals.flat.new_tensor(values).split([len(view) for view in views]))
+            if summary := _try_summary(totals):
+                break
+            totals.flat.fill_(math.nan)
+        return summary.get(metric, math.nan)
 
     def _views(self, metric: str, totals: MetricTotals) -> list[torch.Tensor]:
         return [part[name].view(-1) for name in self.inputs[metric] for part in (totals.sums, totals.counts)]
@@ -118,8 +124,10 @@ def from_ring(vector: RingVector) -> list[float]:
 
 
 def _random_totals(task: Task, shapes: Shapes, seed: int = 0) -> MetricTotals:
+    """Return totals with means from 0.1 to 0.3. They are valid as rates, and as moments they have a variance."""
     totals = MetricTotals(task, shapes)
-    totals.flat.uniform_(0, 6, generator=torch.Generator().manual_seed(seed)).exp_().round_()
+    totals.flat.random_(100_000, 300_000, generator=torch.Generator().manual_seed(seed))
+    totals.flat[-len(shapes) :] = 1_000_000  # the counts
     return totals
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from weft.config import Config, TaskRef
+from weft.data.schema import Schema
 from weft.data.seeding import key_int
-from weft.data.shards import Reader, Shards, inferred_tables
+from weft.data.shards import Reader, Shards, scanned_schemas
 from weft.errors import DataError
 from weft.job.task_loading import load_task, mark_private
 from weft.patterns.training.batches import check_map_style
@@ -22,7 +23,7 @@ class SiteData(NamedTuple):
     task: Task
     train: Any
     test: Any
-    inferred_tables: list[str]  # those that were read without a schema
+    schemas: list[Schema | None]  # of the tables that were read
 
 
 def load_site_data(ref: TaskRef, seed: int, file: SiteFile) -> SiteData:
@@ -33,7 +34,7 @@ def load_site_data(ref: TaskRef, seed: int, file: SiteFile) -> SiteData:
     seed_everything(key_int(seed, "data"))
     train: Any
     test: Any
-    with inferred_tables() as inferred:
+    with scanned_schemas() as schemas:
         try:
             train, test = task.data()
         except OSError as error:
@@ -47,4 +48,4 @@ def load_site_data(ref: TaskRef, seed: int, file: SiteFile) -> SiteData:
         raise DataError(
             f"The site has {examples} training examples, but its file sets min_examples={file.min_examples}."
         )
-    return SiteData(task, train, read_validation_stream(test, seed), inferred)
+    return SiteData(task, train, read_validation_stream(test, seed), schemas)

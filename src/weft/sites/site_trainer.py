@@ -14,6 +14,7 @@ import torch
 
 from weft.config import Config, TaskRef
 from weft.data.partition import Indices
+from weft.data.schema import Schema
 from weft.data.seeding import key_int
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
@@ -68,7 +69,7 @@ class SiteTrainer:
     def __init__(self, file: SiteFile, ref: TaskRef, pattern: Federated, offer: Offer, data_seed: int) -> None:
         self.file, self.pattern, self.offer = file, pattern, offer
         self.facts = facts = self._preflight(ref, load_site_data(ref, data_seed, file))
-        task, train, test, self.inferred_tables = load_site_data(ref, data_seed, file)
+        task, train, test, self.schemas = load_site_data(ref, data_seed, file)
         self.task = task
         seed_everything(key_int(offer.seed, "init"))
         device, name = torch.device(facts.device), type(task).__name__
@@ -163,10 +164,12 @@ class SiteTrainer:
         if different := encodings.differing(own, public):
             raise Refused(f"The site differs from the server in {different}. {encodings.REMEDY}")
         self.private_encodings = {path: digest for path, digest in own.items() if path not in public}
-        attributes = encodings.attributes_of(self.task)
-        declared = {f"self.{name}" for name, value in attributes.items() if encodings.is_declaration(value)}
+        values = encodings.attributes_of(self.task).values()
+        is_fitted = any(hasattr(type(value), "fit") for value in values)  # such as a scaler
+        is_declared = any(value in self.schemas for value in values if isinstance(value, Schema))
+        is_declared |= any(map(encodings.is_tokenizer, values))
         is_public = {*own.values()} <= {*public.values()}
-        self.is_verified = bool(declared & own.keys()) and is_public and not self.inferred_tables
+        self.is_verified = is_declared and is_public and not is_fitted and None not in self.schemas
 
     def _withheld_tensors(self, running: Collection[str]) -> list[str]:
         aliases: dict[str, Any] = {}
@@ -187,7 +190,7 @@ class SiteTrainer:
             withheld=self.withheld,
             shares_loss=self.shares_loss,
             metrics=self.metrics.inputs,
-            sums=self.facts.sums if any(self.metrics.inputs.values()) else {},
+            sums=dict(self.metrics.shapes) if any(self.metrics.inputs.values()) else {},
             encodings=keyed_encodings,
             is_verified=self.is_verified,
             saves_model=bool(self.file.model_dir),
@@ -198,7 +201,7 @@ class SiteTrainer:
         yield from self.facts.warnings
         if not self.is_verified:
             yield encodings.UNVERIFIED
-        if self.inferred_tables and self.pattern.privacy:
+        if None in self.schemas and self.pattern.privacy:
             yield INFERRED_TYPES
         if self.file.budget is not None and self.metrics.inputs:
             yield (

@@ -155,6 +155,19 @@ def test_augmentation_does_not_hide_mixing(task):
         method_of(task)
 
 
+def test_padding_with_random_masks_does_not_hide_mixing():
+    class InBatchNegatives(MaskedWords):
+        def loss(self, model, batch):
+            return F.cross_entropy(model(batch[:, 0]) @ model(batch[:, 1]).T, torch.arange(len(batch)))
+
+    def pad_and_mask(rows):
+        ids = nn.utils.rnn.pad_sequence([torch.tensor(row["input_ids"]) for row in rows], batch_first=True)
+        return ids * (torch.rand(ids.shape) > 0.15)
+
+    with pytest.raises(Incompatible, match="mixes the examples"):
+        method_of(InBatchNegatives(pad_and_mask, range(8, 200)))
+
+
 def test_a_random_getitems_gets_one_example_at_a_time():
     assert method_of(Scans(dataset=RarelyMixed)) == "loop"
 

@@ -398,7 +398,7 @@ def cell_text(value: Any) -> str:
 
 @cell_text.register
 def _(value: float) -> str:
-    return str(int(value)) if value.is_integer() and abs(value) < 2**53 else repr(value)
+    return str(int(value)) if value.is_integer() and abs(value) < 2**53 else repr(float(value))
 
 
 @cell_text.register

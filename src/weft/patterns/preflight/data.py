@@ -12,7 +12,7 @@ from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.shard_sampler import ShardSampler
-from weft.data.shards import MB, Index, Shards, inferred_tables
+from weft.data.shards import MB, Index, Shards, scanned_schemas
 from weft.data.train_test_overlap import count_leaked
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.patterns.base import Pattern
@@ -47,7 +47,7 @@ class Data(NamedTuple):
 
 def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
     name = type(task).__name__
-    with inferred_tables() as inferred:
+    with scanned_schemas() as read:
         pair = task.data()
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
         raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
@@ -55,12 +55,12 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
     warnings: list[str] = []  # the readers add to it during the trial step
     warn = warnings.append
-    with inferred_tables() as also_inferred:
+    with scanned_schemas() as returned:
         indexes = {  # the copies of a file on several hosts have different modification times
             key: one.same(known[key], warn) if key in known else one.scan(warn, checksums=is_spread)
             for key, one in shards.items()
         }
-    if pattern.workload.has_private_data and (inferred or also_inferred):
+    if pattern.workload.has_private_data and None in (*read, *returned):
         warn(INFERRED_TYPES)
     train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
     first: list[Any] | None = None

@@ -93,6 +93,8 @@ def mixes_examples(task: Task, model: nn.Module, load: ProbeLoader, examples: in
         return False
     a, b, c, d = np.split(np.random.default_rng(0).choice(examples, 4 * PART, replace=False), 4)
     quartet = [np.concatenate(halves) for halves in ((a, c), (b, c), (a, d), (b, d))]
+    if len({tuple(t.shape for _, t in tensors_in(load(indices))) for indices in quartet}) > 1:
+        quartet = [np.concatenate([indices, a, b, c, d]) for indices in quartet]  # now all have the same padding
     for seed in range(4):  # an augmentation may apply to some batches only
         sums = []
         draws = []
