@@ -9,6 +9,7 @@ from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments
 from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, MomentumCorrection
 from weft.codecs.fused.codecs import MIN_NUMEL, FusedInt8, FusedQsgd, FusedSign, FusedTopK, kernels_for
 from weft.codecs.half_precision import Cast
+from weft.codecs.low_bit_topk import LowBitTopK
 from weft.codecs.momentum import Momentum, RunningMomentum
 from weft.codecs.powersgd import PowerSgd
 from weft.codecs.sparsify import RandomBlocks, RandomK, Sparsifier
@@ -27,6 +28,8 @@ def build_codec(spec: CodecSpec, segments: Segments, seed: int = 0) -> Codec:
             return FusedQsgd(a["levels"])
         case "sign":
             return FusedSign(segments)
+        case "topk" if a["values"].startswith("int"):
+            return LowBitTopK(a["ratio"], bits=int(a["values"][-1]))
         case "topk":
             return FusedTopK(a["ratio"], full=a["values"] == "full")
         case "dgc":
@@ -44,7 +47,7 @@ def preload_kernels(spec: CodecSpec, like: Tensor, momentum: Momentum | None = N
     """Load or compile the kernels that a codec uses on ``like``, so that this does not count as training time."""
     shape = torch.Size([MIN_NUMEL])
     codec, keys = build_codec(spec, [("", shape)]), CodecKeys(0, 0, 0)
-    if not isinstance(codec, GatheredCodec) or not kernels_for(like):
+    if not isinstance(codec, GatheredCodec) or isinstance(codec, LowBitTopK) or not kernels_for(like):
         return
     x, residual = like.new_zeros(2, *shape)
     codec.decode(codec.encode(x, keys), x, keys)

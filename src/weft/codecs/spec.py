@@ -65,8 +65,13 @@ CODECS: dict[str, CodecInfo] = {
     ),
     "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column"),
     "topk": CodecInfo(
-        "the largest RATIO of the elements, as scaled fp16 (or full) values with 2-byte offsets",
-        (RATIO, Argument("values", "fp16 or full", str, lambda v: v in ("fp16", "full"), "fp16")),
+        "the largest RATIO of the elements, as fp16 (default), full, int4 or int2 VALUES with their indices",
+        (
+            RATIO,
+            Argument(
+                "values", "fp16, full, int4 or int2", str, lambda v: v in ("fp16", "full", "int4", "int2"), "fp16"
+            ),
+        ),
         wants_momentum=True,
     ),
     "dgc": CodecInfo(

@@ -56,6 +56,7 @@ def round_header_numel(world: int) -> int:
 HELD_BACK = "held back"
 INNER = "inner"
 OUTER = "outer"
+LOCAL = "local"
 SERVED = "served"
 CLIENTS = "clients"
 OWN = "own"

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from weft.config import COMMON_PART
-from weft.patterns.aspects import CLIENTS, HELD_BACK, INNER, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
+from weft.patterns.aspects import CLIENTS, HELD_BACK, INNER, LOCAL, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, with_momentum
 from weft.patterns.training.optimizers.optimizer_state import mean_state
@@ -41,7 +41,7 @@ def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
     if CLIENTS in kinds:
         for part in (exchange, *result.values()):
             del part[CLIENTS]
-    for kind in {OWN, UNSENT}.intersection(kinds):
+    for kind in {OWN, UNSENT, LOCAL}.intersection(kinds):
         for part in result.values():
             del part[kind]
     if HELD_BACK in kinds:

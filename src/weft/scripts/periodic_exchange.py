@@ -16,7 +16,7 @@ def periodic_exchange(replica: ScriptModel) -> PeriodicAveraging | Mixing:
     if isinstance(pattern := replica.ctx.pattern, Gossip):
         return Mixing(replica, pattern)
     assert isinstance(pattern, LocalSGD)
-    return PeriodicAveraging(replica, pattern.every, pattern.outer, compress=pattern.compress)
+    return PeriodicAveraging(replica, pattern)
 
 
 def renormed_weights(model: nn.Module) -> set[int]:

@@ -7,6 +7,7 @@ steps with D as its gradient. The options select the variant:
   post-local SGD             start=N or start=lr_drop                     (Lin et al. 2020, arXiv 1808.07217)
   SlowMo (constant rate)     outer=slowmo                                 (Wang et al. 2020, arXiv 1910.00643)
   DiLoCo                     outer=diloco, inner AdamW, every=100-500     (Douillard et al. 2023, arXiv 2311.08105)
+  Streaming DiLoCo           also fragments=P, delay_steps=tau            (Douillard et al. 2025, arXiv 2501.18512)
 
 Traffic drops by a factor of H. Each worker keeps and checkpoints the state of its own inner optimizer.
 """
@@ -26,6 +27,7 @@ from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.aspects import (
     HELD_BACK,
     INNER,
+    LOCAL,
     OUTER,
     Capabilities,
     CostModel,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from weft.config import Config
 
 ISLAND = "island"
+ROUNDS = "rounds"  # the group in which overlapped rounds communicate
 MIN_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
 
 
@@ -56,13 +59,18 @@ class LocalSGD(Pattern):
     uneven speed. The result differs from that of a single process.
 
     Args:
-        every: Number of steps between averaging rounds, or ``"epoch"``.
+        every: Number of steps between averaging rounds, or ``"epoch"``. With ``"auto"``, Weft measures the link and
+            also chooses those of ``outer``, ``compress`` and the last three options that have their default values.
         outer: Outer optimizer, which is applied to the mean parameter delta. The default is plain averaging.
         start: Number of initial steps that all-reduce gradients (post-local SGD). With ``"lr_drop"``, they last until
             the learning rate falls to half of its peak.
         island: Number of adjacent workers that all-reduce their gradients at every step.
         compress: Codec for the parameter deltas, such as ``"int8"``, or ``"none"`` or ``"auto"``.
         within: The ``AllReduce`` options used within an island, such as ``clip_norm``.
+        fragments: Number of parts of the model that are averaged in turn, each once per period.
+        delay_steps: Number of steps after which a round's result is applied. Training continues meanwhile.
+        alpha: Weight of a worker's own parameters when a delayed result is applied. With ``"progress"``, the worker
+            adds its steps during the delay to the result instead.
 
     Raises:
         ConfigError: If an option is invalid or not supported with local SGD.
@@ -92,7 +100,9 @@ class LocalSGD(Pattern):
         "within": (("allreduce",), "the workers of an island must hold identical replicas after each step")
     }
 
-    every: int | Literal["epoch"] = option_field(20, "Number of steps between averaging rounds.")
+    every: int | Literal["epoch", "auto"] = option_field(
+        20, "Number of steps between averaging rounds. auto chooses this and the other options for the measured link."
+    )
     outer: Outer = option_field(
         Outer(), "Outer optimizer, applied to the mean parameter delta. Configure it with outer.lr= and so on."
     )
@@ -107,6 +117,13 @@ class LocalSGD(Pattern):
     )
     within: Pattern = option_field(
         AllReduce(), "Pattern used within an island. Configure it with within.clip_norm= and so on."
+    )
+    fragments: int = option_field(1, "Number of parts of the model that are averaged in turn, each once per period.")
+    delay_steps: int = option_field(0, "Apply a round's result this many steps later, and keep training meanwhile.")
+    alpha: float | Literal["progress"] = option_field(
+        0.5,
+        "Weight of a worker's own parameters when a delayed result is applied. progress adds the worker's steps during "
+        "the delay to the result instead.",
     )
 
     def __post_init__(self) -> None:
@@ -124,9 +141,49 @@ class LocalSGD(Pattern):
                 )
         if isinstance(self.within, AllReduce):
             _check_within(self.within)
-        for name, value, least in (("every", self.every, 1), ("start", self.start, 0), ("island", self.island, 1)):
+        for name, least in {"every": 1, "start": 0, "island": 1, "fragments": 1, "delay_steps": 0}.items():
+            value = getattr(self, name)
             if isinstance(value, int) and value < least:
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
+        if self.alpha != "progress" and not (isinstance(self.alpha, int | float) and 0 <= self.alpha < 1):
+            raise ConfigError(f"alpha={self.alpha} is invalid. Use a number of at least 0 and below 1, or progress.")
+        if self.every == "auto":
+            return
+        if self.alpha != LocalSGD.alpha and not self.delay_steps:
+            raise Incompatible(f"alpha={self.alpha} has no effect without a delay. Set delay_steps, or remove alpha.")
+        shortest = max(self.fragments, self.delay_steps + 1)
+        if self.is_streaming and (self.every == "epoch" or self.every < shortest):
+            raise Incompatible(
+                f"every={self.every} does not fit fragments={self.fragments} and delay_steps={self.delay_steps}. Each "
+                f"fragment needs a step of its own, and must arrive before it is sent again. Use every={shortest} or "
+                "a larger number."
+            )
+
+    @property
+    def is_streaming(self) -> bool:
+        return self.fragments > 1 or self.delay_steps > 0
+
+    @property
+    def merge_weight(self) -> float | None:
+        """The value of alpha that applies, or None for "progress"."""
+        if not self.delay_steps:
+            return 0.0
+        return None if self.alpha == "progress" else self.alpha
+
+    @property
+    def offsets(self) -> list[int]:
+        """The step of each period after which each fragment is sent."""
+        return [(p + 1) * int(self.every) // self.fragments for p in range(self.fragments)]
+
+    def fragment_names(self, facts: Facts) -> list[list[str]]:
+        """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""
+        names: list[list[str]] = [[] for _ in range(self.fragments)]
+        sizes = [0] * self.fragments
+        for param in sorted((p for p in facts.params if p.trainable), key=lambda p: -p.nbytes):
+            smallest = sizes.index(min(sizes))
+            names[smallest].append(param.name)
+            sizes[smallest] += max(1, param.nbytes)
+        return names
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         does = "holds the full model, trains on its local batch, averages periodically"
@@ -151,6 +208,12 @@ class LocalSGD(Pattern):
                 f"island={self.island} does not divide the number of workers ({config.workers}), so the workers "
                 "cannot form groups of equal size. Change island or --workers."
             )
+        tensors = sum(p.trainable for p in facts.params)
+        if self.fragments > tensors:
+            raise ConfigError(
+                f"fragments={self.fragments} is too many, because the model has only {tensors} trainable tensors. Use "
+                f"at most {tensors}."
+            )
         total = config.total_steps(facts.train_examples)
         if self.every == "epoch" and facts.train_examples is None:
             raise ConfigError(
@@ -173,6 +236,8 @@ class LocalSGD(Pattern):
         trained = facts.trainable_bytes
         gradients = sum(facts.gradient_bytes.values()) + running
         result = [CommGroup(WORLD, tuple(range(workers)), trained + running + (gradients if self.start else 0))]
+        if self.is_streaming and workers > 1:
+            result.append(CommGroup(ROUNDS, tuple(range(workers)), trained, aside=True))
         if self.island > 1:
             result += [
                 CommGroup(ISLAND, tuple(range(first, first + self.island)), gradients)
@@ -183,9 +248,11 @@ class LocalSGD(Pattern):
     def rounds(self, facts: Facts, config: Config) -> int:
         """Return the number of averaging rounds in the run.
 
-        Workers average after each period, before each validation or checkpoint, and at the end.
+        Workers average after each period and at the end. Without streaming, they also do to validate or save.
         """
         total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
+        if self.is_streaming:
+            return -(-(total - self.local_start_step(facts)) // period)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
         count, step = 0, self.local_start_step(facts)
         while step < total:
@@ -199,7 +266,9 @@ class LocalSGD(Pattern):
         if start := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
             result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
-        if facts.running:
+        if facts.running and self.is_streaming:
+            result.append("Running buffers (BatchNorm) are averaged once per period, for which the workers wait.")
+        elif facts.running:
             result.append("Running buffers (BatchNorm) are averaged in each averaging round, weighted by examples.")
         if any(p.sparse for p in facts.params):
             result.append("Sparse parameters are sent in full in each averaging round, like dense ones.")
@@ -212,6 +281,8 @@ class LocalSGD(Pattern):
                 "All workers are in one island, so averaging changes nothing. --pattern allreduce gives the same "
                 "result with less traffic."
             )
+        if self.is_streaming:
+            return [*result, "Validations and checkpoints use the latest averages, and do not affect the result."]
         period = self.recovery.sync_period(facts, config)
         if self.local_start_step(facts) + period > (total := config.total_steps(facts.train_examples)):
             long = f" ({period} steps)" if self.every == "epoch" else ""
@@ -302,6 +373,8 @@ class LocalSGDCosts(CostModel[LocalSGD]):
         how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
         what = f"parameter deltas ({dtypes}){how}, {round_bytes:,} bytes in each of {rounds} averaging rounds"
         sent = round_bytes * rounds
+        if pattern.is_streaming:
+            what += f", as {pattern.fragments} fragment(s) that have {pattern.delay_steps} steps to arrive"
         if (start := pattern.local_start_step(facts)) and (
             warmup := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
         ):
@@ -325,6 +398,8 @@ class LocalSGDCosts(CostModel[LocalSGD]):
             result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
         if pattern.start and workers > 1:
             result["gradients"] += trained  # flat buffers for the global all-reduce, in addition to the island's
+        if pattern.is_streaming:  # during an evaluation or a save, and with alpha=progress during a round
+            result["local model"] = trained * (2 if pattern.merge_weight is None else 1)
         return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # anchor, delta, momentum
 
 
@@ -333,21 +408,25 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
     replays_bad_steps = True
 
     def sync_period(self, facts: Facts, config: Config) -> int:
-        return (
-            config.steps_per_epoch(facts.train_examples or 1) if self.pattern.every == "epoch" else self.pattern.every
-        )
+        every = self.pattern.every
+        if every == "epoch":
+            return config.steps_per_epoch(facts.train_examples or 1)
+        return 1 if every == "auto" else every
 
     def pause_period(self, facts: Facts, config: Config) -> int:
         """Return the interval in steps at which the run can pause without changing its result, or 0 if there is none.
 
         A pause saves a checkpoint, which forces an averaging round. It must therefore coincide with a regular round.
         """
+        if self.pattern.is_streaming:
+            return 1
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
         return 0 if shifts or (self.pattern.every == "epoch" and facts.train_examples is None) else period
 
     def writer_for(self, rank: int) -> int:
-        return rank if self.pattern.compress != NONE else rank - rank % self.pattern.island
+        pattern = self.pattern
+        return rank if pattern.compress != NONE or pattern.is_streaming else rank - rank % pattern.island
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
@@ -358,7 +437,12 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
             states.append(ExtraState(INNER, f"{islands} of {pattern.island}", note))
         if pattern.outer.momentum:
             states.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
-        if pattern.compress != NONE and workers > 1:
+        if pattern.is_streaming:
+            schedule = (pattern.every, pattern.start, pattern.fragments, pattern.delay_steps, pattern.merge_weight)
+            layout = f"{schedule}, {pattern.compress}, {islands} of {pattern.island}"
+            note = "the workers' steps since each fragment's last round, and any error feedback, are dropped"
+            states.append(ExtraState(LOCAL, layout, note))
+        elif pattern.compress != NONE and workers > 1:
             states.append(
                 ExtraState(
                     HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas")
@@ -373,6 +457,8 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         return self.pattern.start == "lr_drop"
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
+        if self.pattern.is_streaming:
+            return {}
         total = config.total_steps(facts.train_examples)
         return (
             {"every": max(1, total // MIN_ROUNDS)}

@@ -6,8 +6,9 @@ import importlib
 from typing import cast
 
 from weft.patterns.context import Context
-from weft.patterns.local_sgd.pattern import ISLAND, LocalSGD
+from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
+from weft.patterns.local_sgd.streaming import StreamingAveraging
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.replica import Replica
 
@@ -17,13 +18,4 @@ def make_replica(ctx: Context, pattern: LocalSGD) -> Replica:
 
 
 def make_exchange(replica: Replica, pattern: LocalSGD) -> Exchange:
-    ctx = replica.ctx
-    return PeriodicAveraging(
-        replica,
-        every=pattern.every,
-        outer=pattern.outer,
-        start=pattern.local_start_step(ctx.facts),
-        island=ctx.groups.get(ISLAND),
-        island_size=pattern.island,
-        compress=pattern.compress,
-    )
+    return (StreamingAveraging if pattern.is_streaming else PeriodicAveraging)(replica, pattern)

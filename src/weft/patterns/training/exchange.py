@@ -112,6 +112,9 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""
         self.stop, self.snapshot = (any(int(flag) & bit for flag in flags) for bit in (STOP, SNAPSHOT))
 
+    def before_step(self) -> None:
+        """Prepare the model for a step, for example by undoing what ``flush`` did to it."""
+
     def gradients(self, update: Update) -> Update:
         """Return the gradients to apply. This is called between backward and the optimizer step."""
         return update

@@ -101,6 +101,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             meter.begin()
             report = replica.report = StepReport()
             exchange.snapshot = False
+            exchange.before_step()
             if memory is not None:
                 memory.begin()
 

@@ -1,0 +1,213 @@
+"""Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512, Algorithm 2), whose rounds overlap with training.
+
+Fragment p is sent every H steps, at the offset t_p. Its result is applied tau steps later:
+
+    step t          Delta_p = mean over workers m of (anchor_p - theta_mp)         sent in the background
+    step t + tau    anchor_p = OuterOpt(anchor_p, Delta_p)
+                    theta_mp = alpha * theta_mp + (1 - alpha) * anchor_p
+
+Unlike the paper, the mean is weighted by examples, and fragments are balanced by size instead of by layer.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from weft.comm.trace_spans import SECOND_THREAD
+from weft.config import part_of
+from weft.errors import CommError, DeadlineExceeded
+from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
+from weft.patterns.context import Resume
+from weft.patterns.local_sgd.fragment import Fragment
+from weft.patterns.local_sgd.pattern import ROUNDS, LocalSGD
+from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
+from weft.patterns.training.compressed_buffers import CompressedBuffers
+from weft.patterns.training.exchange import WorkerModel, request_flags
+from weft.patterns.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
+
+
+class StreamingAveraging(PeriodicAveraging):
+    """Local SGD that averages one fragment at a time, in a background thread that has its own link.
+
+    The workers' models are never equal before the end. Evaluations and checkpoints therefore use the anchors, while
+    each worker sets its own model aside. Neither they nor the speed of the link change the result.
+    """
+
+    def __init__(self, replica: WorkerModel, pattern: LocalSGD) -> None:
+        self.pattern = pattern
+        super().__init__(replica, pattern)
+        self.period = int(pattern.every)
+        self.offsets = pattern.offsets
+        self.writers = range(replica.ctx.world)
+        replica.background_groups = [ROUNDS]
+        self.thread = ThreadPoolExecutor(1, SECOND_THREAD)
+        self.transfers: dict[int, Future[float]] = {}  # by fragment
+        self.in_flight: dict[int, int] = {}  # the step at which each sent fragment is applied
+        self.sent: dict[str, Tensor] = {}  # their parameters when they were sent, with alpha="progress"
+        self.local_model: Mapping[str, Tensor] | None = None  # this worker's values, while the model has the anchors
+
+    def _make_fragments(self, compress: str) -> list[Fragment]:
+        replica = self.replica
+        link = replica.ctx.groups.get(ROUNDS, self.link)
+        return [
+            Fragment({name: replica.params[name] for name in names}, link, compress, replica.seed + p)
+            for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts))
+        ]
+
+    @torch.no_grad()
+    def _after_local_step(self, step: int) -> None:
+        if step == self.replica.ctx.total_steps:
+            self.sync()
+            return
+        for p, offset in enumerate(self.offsets):
+            if (step - self.start - offset) % self.period == 0:
+                self._send(p, step)
+            if self.in_flight.get(p) == step:
+                self._apply(p, self.pattern.merge_weight)
+
+    def _send(self, p: int, step: int) -> None:
+        replica = self.replica
+        fragment = self.fragments[p]
+        if fragment is self.fragments[-1] and replica.running:
+            self._average_buffers()
+        fragment.stage(request_flags(replica.ctx), len(replica.late_buffers))
+        if self.pattern.merge_weight is None:
+            self.sent |= {name: param.clone() for name, param in fragment.params.items()}
+        self.in_flight[p] = step + self.pattern.delay_steps
+        self.transfers[p] = self.thread.submit(self._transfer, fragment, step)
+
+    def _transfer(self, fragment: Fragment, step: int) -> float:
+        begun = time.perf_counter()
+        fragment.all_reduce(step)
+        return time.perf_counter() - begun
+
+    def _wait(self, p: int) -> None:
+        """Wait until the mean delta of fragment ``p`` has arrived."""
+        if p not in self.transfers:
+            return
+        begun = time.perf_counter()
+        try:
+            transfer_s = self.transfers[p].result(self.link.deadline_s)
+        except TimeoutError:
+            raise DeadlineExceeded(f"An averaging round did not finish within {self.link.deadline_s:g} s.") from None
+        del self.transfers[p]
+        blocked_s = time.perf_counter() - begun
+        self.replica.report.exchange_s += blocked_s
+        self.replica.report.hidden_s += max(0.0, transfer_s - blocked_s)
+
+    def _apply(self, p: int, alpha: float | None) -> None:
+        """Take the outer step, and merge its result into this worker's model."""
+        self._wait(p)
+        del self.in_flight[p]
+        fragment = self.fragments[p]
+        fragment.step(self.optimizer)
+        for name, param in fragment.params.items():
+            sent = self.sent.pop(name, None)
+            if alpha is None:
+                param.sub_(sent).add_(fragment.anchor.views[name])
+            else:
+                param.lerp_(fragment.anchor.views[name], 1 - alpha)
+        _, flags, late_buffers = fragment.rows.T.tolist()
+        self.agree(flags)
+        if any(late_buffers):
+            sync_late_buffers(self.replica, self.link)
+
+    def _average_buffers(self) -> None:
+        if self.running.count != len(self.replica.running):
+            self.running = RunningBuffers(self.replica, self.link)
+        self.running.all_reduce(1 / self.link.world, 1.0)
+
+    @torch.no_grad()
+    def sync(self) -> None:
+        """Complete the rounds in flight, and then average all fragments without a delay."""
+        self.before_step()
+        for p in list(self.in_flight):
+            self._apply(p, self.pattern.merge_weight)
+        for p, fragment in enumerate(self.fragments):
+            if fragment.global_examples:
+                self._send(p, self.replica.step)
+        for p in list(self.in_flight):
+            self._apply(p, 0.0)
+        for fragment in self.fragments:
+            fragment.anchor.copy_to(fragment.params)
+        self._average_buffers()
+        self.local_steps = 0
+
+    @torch.no_grad()
+    def flush(self) -> None:
+        """Put the anchors into the model until the next step."""
+        if self.local_model is not None or not self.local_steps:
+            return
+        for p in self.in_flight:
+            self._wait(p)
+        self.local_model = {name: tensor.clone() for name, tensor in self._tensors().items()}
+        for fragment in self.fragments:
+            fragment.anchor.copy_to(fragment.params)
+        self._average_buffers()
+
+    def _tensors(self) -> dict[str, Tensor]:
+        replica = self.replica
+        late = {name: replica.model.get_buffer(name) for name in replica.late_buffers}
+        return {**replica.params, **replica.running, **late}
+
+    def before_step(self) -> None:
+        if self.local_model is not None:
+            for name, tensor in self._tensors().items():
+                tensor.detach().copy_(self.local_model[name])
+            self.local_model = None
+
+    def close(self) -> None:
+        if self.transfers:
+            self.fragments[0].link.interrupt(CommError("Training ended during an averaging round."))
+        self.thread.shutdown(wait=False, cancel_futures=True)
+
+    # Checkpoint state
+
+    def state(self) -> dict[str, Any]:
+        return {OUTER_MOMENTUM: self._outer_momentum()}
+
+    def own_state(self) -> dict[str, Any]:
+        fragments = []
+        for p, fragment in enumerate(self.fragments):
+            state: dict[str, Any] = {
+                "counts": [fragment.weight, fragment.global_examples],
+                "codec": [fragment.delta.state(), fragment.delta.own_state()],
+            }
+            if p in self.in_flight:
+                state |= {"due": self.in_flight[p], "delta": fragment.delta.views, "header": fragment.header}
+            fragments.append(state)
+        local = {
+            "model": self.local_model,
+            "running": list(self.replica.running),
+            "late": list(self.replica.late_buffers),
+            "steps": self.local_steps,
+            "sent": self.sent,
+            "fragments": fragments,
+        }
+        return self.replica.own_state() | {LOCAL: local}
+
+    def _load_fragments(self, resume: Resume) -> None:
+        replica = self.replica
+        local = resume.parts.get(part_of(self.link.rank), {}).get(LOCAL)
+        if local is None:
+            return
+        add_running_buffers(replica, local["running"])
+        replica.late_buffers = local["late"]
+        self.local_model = local["model"]
+        self.local_steps = local["steps"]
+        self.sent = {name: tensor.to(replica.ctx.device) for name, tensor in local["sent"].items()}
+        for p, (fragment, state) in enumerate(zip(self.fragments, local["fragments"], strict=True)):
+            fragment.weight, fragment.global_examples = state["counts"]
+            if isinstance(fragment.delta, CompressedBuffers):
+                fragment.delta.restore(*state["codec"])
+            if "due" in state:
+                self.in_flight[p] = state["due"]
+                fragment.delta.load_views(state["delta"])
+                fragment.header.copy_(state["header"])
+                fragment.rows[:, 1] = 0  # requests to stop or to save were for the earlier process
