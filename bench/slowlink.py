@@ -15,6 +15,7 @@ Parts:
     overlap: Step times with gradients sent during the backward pass or after it, in alternating turns.
     gigabit: Like `time`, for `--compress auto` on `codelm -t size=medium --batch 2` with two hosts at 1 Gbit/s.
     ring: Weft's uncompressed TCP ring against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two hosts.
+    streaming: Weft's local SGD against PowerSGD and torchft at 10 Mbit/s. Its setup and options are described below.
 
 The full benchmark takes over an hour. Finished measurements are cached in runs/slowlink, and --fresh discards them.
 
@@ -38,21 +39,35 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import slowlink_streaming
 from harness import PEERS, Sample, machine, peer_python, ratio, run, save
+from slowlink_runner import (
+    ENV,
+    PORT,
+    RATE,
+    SOURCE,
+    Say,
+    Setup,
+    Timed,
+    environment,
+    follow,
+    peer_command,
+    read_peer,
+    read_weft,
+    start_torchrun,
+    start_weft,
+    weft_command,
+)
 from turns import Program, in_turns
 
-import weft
 from weft.events import read_events
 from weft.testing.hosts import Host, hosts, why_not
 
-RATE = "100mbit"
-TASK, TARGET = "weft.tasks.codelm:CodeLM", "codelm"
 STEPS, TARGET_STEP, EVAL_EVERY = 300, 150, 10
 WORLDS = (2, 4)
 SEEDS = (0, 1, 2)
@@ -60,63 +75,13 @@ OURS = "weft powersgd:4:0"  # no warmup, which would dominate the bytes sent
 DDP, FP16 = "ddp", "ddp fp16"
 SIDES = (DDP, FP16, "ddp powersgd:4", OURS, "weft topk:0.01")
 MAY_FAIL = ("ddp powersgd:4",)  # torch's hook crashes in some setups
-PARTS = ("ring", "time", "losses", "overlap", "gigabit")
+PARTS = ("ring", "time", "losses", "overlap", "gigabit", "streaming")
 AUTO = "weft auto"
 TURNS, TURN_S = 10, 2.0
 PARTIAL = Path(__file__).parent.parent / "runs" / "slowlink"
-SOURCE = str(Path(weft.__file__).parents[1])
-ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE, "GLOO_SOCKET_IFNAME": "eth0"}
-PORT = 29400
-SILENCE_S = 90.0  # a contender that makes no step for this long has hung
 OVERLAP = (("1gbit", "small", 8, "none"), ("100mbit", "small", 8, "int8"), ("1gbit", "medium", 1, "int8"))
 RING_NUMEL = 6_250_000  # 25 MB
-Say = Callable[[str], None]
-
-
-class Setup(NamedTuple):
-    """The hosts, network and model of one measurement. ``share`` is the local batch size."""
-
-    world: int
-    rate: str = RATE
-    size: str = "wire"
-    share: int = 1
-    options: tuple[str, ...] = ()  # extra options for Weft
-    test_windows: int = 256
-
-
 GIGABIT = Setup(2, "1gbit", "medium", test_windows=8)  # evaluation must not dominate the time
-
-
-@dataclass
-class Timed:
-    """A timed run. ``marks`` holds (step, seconds since launch, validation loss or None)."""
-
-    side: str
-    world: int
-    marks: list[tuple[int, float, float | None]] = field(default_factory=list)
-    sent: float = 0.0  # mean bytes sent per host after step 1
-    failed: str = ""
-    codec: str = ""  # the choice of --compress auto
-
-    def seconds_to(self, loss: float) -> float | None:
-        return next((s for _, s, held_out in self.marks if held_out is not None and held_out <= loss), None)
-
-    def bytes_to(self, loss: float) -> float:
-        steps = next(step for step, _, held_out in self.marks if held_out is not None and held_out <= loss)
-        return self.bytes_per_step * (steps - 1)
-
-    def step_s(self, after: int) -> float:
-        """Return the median step time from step ``after`` on. Steps that were reported together use their mean."""
-        told = [(step, s) for step, s, held_out in self.marks if held_out is None and step >= after]
-        return statistics.median((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(told))
-
-    @property
-    def bytes_per_step(self) -> float:
-        return self.sent / max(1, self.marks[-1][0] - 1)
-
-
-class Failed(Exception):
-    pass
 
 
 # -- running one contender
@@ -127,45 +92,16 @@ def on_hosts(
 ) -> Timed:
     """Run one contender until it reaches ``until_loss`` or ``until_step``. ``steps`` is the length of its schedule."""
     world, eval_every = setup.world, eval_every or until_step
-    timed = Timed(side, world)
     with ExitStack() as at_end:
         folder = Path(at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-bench-")))
         members = at_end.enter_context(hosts(world, rate=setup.rate))
-        begun = time.time()
-        processes = list(start(side, setup, members, folder, steps, until_step, until_loss, eval_every))
-        read = read_weft if side.startswith("weft") else read_peer
-        told, heard, sent_before = begun, begun, [0] * world
-        while True:
-            new = read(folder)[len(timed.marks) :]
-            for step, at, loss in new:
-                if not timed.marks:
-                    sent_before = [bytes_sent(p.pid) for p in processes]
-                timed.marks.append((step, at - begun, loss))
-            if new:
-                heard = time.time()
-                timed.sent = statistics.mean(bytes_sent(p.pid) - b for p, b in zip(processes, sent_before, strict=True))
-            if timed.marks and is_over(timed.marks[-1], until_step, until_loss):
-                break
-            if timed.marks and time.time() - told > 15:
-                told = time.time()
-                step, seconds, _ = timed.marks[-1]
-                print(f"    {side}, {world} hosts: step {step} after {seconds:.0f} s", flush=True)
-            ended = [p.poll() for p in processes]
-            if any(code is not None for code in ended) or time.time() - heard > SILENCE_S:
-                why = f"exit {ended}" if any(code is not None for code in ended) else f"no step for {SILENCE_S:g} s"
-                timed.failed = f"{why}: {(folder / 'err-0').read_text()[-2000:]}"
-                break
-            time.sleep(0.05)
+        launch = start(side, setup, members, folder, steps, until_step, until_loss, eval_every)
+        timed = follow(side, members, launch, folder, until_step, until_loss)
         if side == AUTO and not timed.failed:
             timed.codec = json.loads((folder / "run" / "plan.json").read_text())["choices"]["compress"].split()[0]
     if timed.failed and side not in MAY_FAIL:
         raise SystemExit(f"{side} on {world} hosts failed: {timed.failed}")
     return timed
-
-
-def is_over(mark: tuple[int, float, float | None], until_step: int, until_loss: float) -> bool:
-    step, _, loss = mark
-    return loss is not None and (step >= until_step or loss <= until_loss)
 
 
 def start(
@@ -178,90 +114,11 @@ def start(
     until_loss: float,
     eval_every: int,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    ours, compress = side.startswith("weft"), side.partition(" ")[2] or "none"
-    for rank, host in enumerate(members):
-        launcher = ["-m", "torch.distributed.run", "--nnodes", str(len(members)), "--nproc-per-node", "1"]
-        launcher += ["--node-rank", str(rank), "--master-addr", members[0].address, "--master-port", str(PORT)]
-        launcher += ["--rdzv-id", "slowlink"]
-        if ours:
-            command = [
-                sys.executable,
-                *launcher,
-                "-m",
-                "weft",
-                *weft_command(compress, setup, steps, eval_every),
-            ]
-            command += ["--insecure", "--run-dir", str(folder / "run")]
-        else:
-            command = [peer_python(), *launcher, *peer_command(compress, setup, steps, until_step, eval_every)]
-            command.append(f"--until-loss={until_loss}")  # may be -inf
-        with (folder / f"out-{rank}").open("wb") as out, (folder / f"err-{rank}").open("wb") as err:
-            yield host.popen(command, env=environment(), stdin=subprocess.DEVNULL, stdout=out, stderr=err)
-
-
-def weft_command(compress: str, setup: Setup, steps: int, eval_every: int, seed: int = 0) -> list[str]:
-    options = ["-t", f"size={setup.size}", "-t", f"test_windows={setup.test_windows}", *setup.options]
-    sizes = [
-        "--batch",
-        str(setup.share * setup.world),
-        "--steps",
-        str(steps),
-        "--eval-every",
-        str(eval_every),
-        "--seed",
-        str(seed),
-    ]
-    return ["run", TARGET, *options, *sizes, "--compress", compress, "--save-every", "0"]
-
-
-def peer_command(hook: str, setup: Setup, steps: int, until_step: int, eval_every: int, seed: int = 0) -> list[str]:
-    sizes = [
-        "--batch",
-        str(setup.share * setup.world),
-        "--steps",
-        str(steps),
-        "--until-step",
-        str(until_step),
-        "--seed",
-        str(seed),
-    ]
-    options = json.dumps({"size": setup.size, "test_windows": setup.test_windows})
-    what = [str(PEERS / "slow_link.py"), TASK, "--options", options, "--hook", hook]
-    return [*what, *sizes, "--eval-every", str(eval_every)]
-
-
-def environment() -> dict[str, str]:
-    import os
-
-    return dict(os.environ) | ENV
-
-
-def read_weft(folder: Path) -> list[tuple[int, float, float | None]]:
-    path = folder / "run" / "events.jsonl"
-    if not path.exists():
-        return []
-    marks: list[tuple[int, float, float | None]] = []
-    for event in read_events(path):
-        if event.kind == "ticks" and event.member == 0:
-            marks.append((event.values["last"], event.time, None))
-        elif event.kind == "eval":
-            marks.append((event.step, event.time, event.values["loss"]))
-    return marks
-
-
-def read_peer(folder: Path) -> list[tuple[int, float, float | None]]:
-    lines = (folder / "out-0").read_bytes().split(b"\n")[:-1]
-    told = [json.loads(line) for line in lines if line.startswith(b"{")]
-    return [(t["step"], t["time"], t.get("loss")) for t in told]
-
-
-def bytes_sent(pid: int) -> int:
-    """Return the bytes sent by the network interface of the host that the process runs on."""
-    for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines():
-        name, _, counters = line.partition(":")
-        if name.strip() == "eth0":
-            return int(counters.split()[8])
-    raise Failed(f"process {pid} sees no eth0")
+    compress = side.partition(" ")[2] or "none"
+    if side.startswith("weft"):
+        return start_weft(weft_command(compress, setup, steps, eval_every), members, folder)
+    command = [*peer_command(compress, setup, steps, until_step, eval_every), f"--until-loss={until_loss}"]
+    return start_torchrun(peer_python(), command, members, folder)
 
 
 # -- losses at equal steps
@@ -393,7 +250,9 @@ def main() -> None:
     parser.add_argument("--fresh", action="store_true", help="forget what runs/slowlink holds")
     parser.add_argument("--save", action="store_true", help="write bench/results")
     parser.add_argument("--ring-member", nargs=2, metavar=("RANK", "ADDRESSES"), help=argparse.SUPPRESS)
+    slowlink_streaming.add_arguments(parser)
     args = parser.parse_args()
+    slowlink_streaming.check_arguments(parser, args)
     if args.ring_member:
         ring_member(int(args.ring_member[0]), args.ring_member[1].split(","))
         return
@@ -410,7 +269,9 @@ def main() -> None:
 
     say(f"{where['cpu']}, {where['cores']} cores for all hosts, torch {where['torch']}, {RATE} unless noted")
     figures: dict[str, float] = {}
-    if args.quick:
+    if args.quick and args.only == ["streaming"]:
+        figures = slowlink_streaming.report(args, lambda name, measure: measure(), say)
+    elif args.quick:
         figures = steps_only([2], (DDP, FP16, OURS), (4, 20), lambda name, measure: measure(), say)
     else:
         kept = Kept(say)
@@ -426,6 +287,8 @@ def main() -> None:
             figures |= report_gigabit(kept, say)
         if "losses" in args.only:
             figures |= report_losses(args.hosts, args.sides, kept, say)
+        if "streaming" in args.only:
+            figures |= slowlink_streaming.report(args, kept, say)
     if args.save:
         parts = () if args.only is PARTS else args.only
         for path in save("slowlink", where, lines, {"ratios": figures}, " ".join(["python", *sys.argv]), parts):

@@ -1,4 +1,4 @@
-"""Baselines for slowlink.py: PyTorch DDP over Gloo on a Weft task, with torch's communication hooks.
+"""Baselines for slowlink.py: DDP with torch's communication hooks, or torchft's Streaming DiLoCo, on a Weft task.
 
 The model, initial weights, loss, optimizer, schedule, evaluation and data order match a Weft run with the same seed.
 Rank 0 prints one JSON object per line: {"step", "time"} after each step, and {"step", "loss", "time"} after each
@@ -8,6 +8,7 @@ evaluation.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import importlib
 import json
 import os
@@ -31,7 +32,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
-    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK")
+    parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd or torchft")
+    parser.add_argument("--settings", type=json.loads, default={}, help="of wrap_powersgd or StreamingDiLoCo, as JSON")
     parser.add_argument("--batch", type=int, required=True, help="global batch of all workers")
     parser.add_argument("--steps", type=int, required=True, help="for which the schedule is made")
     parser.add_argument("--until-step", type=int, required=True, help="stop here")
@@ -51,19 +53,27 @@ def main() -> None:
     model = task.model()
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     schedule = task.schedule(optimizer, args.steps)
-    ddp = wrap(model, args.hook)
+    if args.hook == "torchft":
+        from streaming_diloco import StreamingDiLoCo
+
+        wrapped = model
+        global_parameters = StreamingDiLoCo(model, optimizer, **args.settings).global_parameters
+    else:
+        wrapped = wrap(model, args.hook, args.settings)
+        global_parameters = contextlib.nullcontext
     sampler = Sampler(len(train), args.batch, rank, world, args.seed)
     held_out = [t[rank::world] for t in test.tensors]
     for step in range(1, args.until_step + 1):
         indices = torch.from_numpy(sampler.next().indices)
         optimizer.zero_grad()
-        task.loss(ddp, [t[indices] for t in train.tensors]).backward()
+        task.loss(wrapped, [t[indices] for t in train.tensors]).backward()
         optimizer.step()
         if schedule is not None:
             schedule.step()
         tell(rank, step=step)
         if step % args.eval_every == 0 or step == args.until_step:
-            loss = evaluate(task, model, held_out)
+            with global_parameters():
+                loss = evaluate(task, model, held_out)
             tell(rank, step=step, loss=loss)
             if loss <= args.until_loss:
                 break
@@ -71,18 +81,32 @@ def main() -> None:
     os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
-def wrap(model: torch.nn.Module, hook: str) -> DistributedDataParallel:
+def wrap(model: torch.nn.Module, hook: str, settings: dict[str, Any]) -> DistributedDataParallel:
     kind, _, rank = hook.partition(":")
-    if kind != "powersgd":
-        ddp = DistributedDataParallel(model, **VIEW)
-        if kind == "fp16":
-            ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
-        return ddp
+    if rank:
+        settings = settings | {"rank": int(rank)}
+    if kind == "powersgd":
+        return wrap_powersgd(model, **settings)
+    ddp = DistributedDataParallel(model, **VIEW, **settings)
+    if kind == "fp16":
+        ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    return ddp
+
+
+def wrap_powersgd(
+    model: torch.nn.Module, rank: int, fp16: bool = False, start: int = 2, init_sync: bool = True, **options: Any
+) -> DistributedDataParallel:
+    """Return DDP with the PowerSGD hook. ``options`` are further arguments of ``PowerSGDState``.
+
+    Compression begins after ``start`` steps. The default is the least that the hook allows with error feedback.
+    """
+    hook = powerSGD_hook.powerSGD_hook
+    if fp16:
+        hook = default_hooks.fp16_compress_wrapper(hook)
     # With several buckets, the hook starts all-reduces in a different order on each rank, and crashes or hangs.
-    # Compression starts at the third step, the earliest that the hook allows with error feedback.
-    ddp = DistributedDataParallel(model, bucket_cap_mb=ONE_BUCKET_MB, **VIEW)
-    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=int(rank), start_powerSGD_iter=2)
-    ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    ddp = DistributedDataParallel(model, bucket_cap_mb=ONE_BUCKET_MB, init_sync=init_sync, **VIEW)
+    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=start, **options)
+    ddp.register_comm_hook(state, hook)
     return ddp
 
 

@@ -1,0 +1,207 @@
+"""The runner of slowlink.py, which starts a contender with torchrun on virtual hosts and records its progress."""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from harness import PEERS
+
+import weft
+from weft.events import read_events
+from weft.testing.hosts import Host
+
+TASK, TARGET = "weft.tasks.codelm:CodeLM", "codelm"
+RATE = "100mbit"
+SOURCE = str(Path(weft.__file__).parents[1])
+ENV = {
+    "OMP_NUM_THREADS": "1",
+    "PYTHONPATH": SOURCE,
+    "GLOO_SOCKET_IFNAME": "eth0",
+    "TORCHFT_USE_OTEL": "false",
+    "RUST_LOG": "error",
+}
+PORT = 29400
+SILENCE_S = 90.0  # a contender that makes no step for this long has hung
+Say = Callable[[str], None]
+
+
+class Setup(NamedTuple):
+    """The hosts, network and model of one measurement. ``share`` is the local batch size."""
+
+    world: int
+    rate: str = RATE
+    size: str = "wire"
+    share: int = 1
+    options: tuple[str, ...] = ()  # extra options for Weft
+    test_windows: int = 256
+
+
+@dataclass
+class Timed:
+    """A timed run. ``marks`` holds (step, seconds since launch, validation loss or None)."""
+
+    side: str
+    world: int
+    marks: list[tuple[int, float, float | None]] = field(default_factory=list)
+    sent: float = 0.0  # mean bytes sent per host after step ``counted_from``
+    counted_from: int = 1
+    sent_before: float = 0.0  # the same up to that step, including startup
+    failed: str = ""
+    codec: str = ""  # the choice of --compress auto
+
+    def seconds_to(self, loss: float) -> float | None:
+        return next((s for _, s, held_out in self.marks if held_out is not None and held_out <= loss), None)
+
+    def bytes_to(self, loss: float) -> float:
+        steps = next(step for step, _, held_out in self.marks if held_out is not None and held_out <= loss)
+        return self.bytes_per_step * (steps - 1)
+
+    def step_s(self, after: int) -> float:
+        """Return the median step time from step ``after`` on. Steps that were reported together use their mean."""
+        told = [(step, s) for step, s, held_out in self.marks if held_out is None and step >= after]
+        return statistics.median((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(told))
+
+    @property
+    def bytes_per_step(self) -> float:
+        return self.sent / max(1, self.marks[-1][0] - self.counted_from)
+
+
+def start_torchrun(
+    python: str, command: Sequence[str], members: Sequence[Host], folder: Path
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start one worker on each host. Nothing starts until the result is iterated."""
+    for rank, host in enumerate(members):
+        launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--nproc-per-node", "1"]
+        launcher += ["--node-rank", str(rank), "--master-addr", members[0].address, "--master-port", str(PORT)]
+        launcher += ["--rdzv-id", "slowlink"]
+        with (folder / f"out-{rank}").open("wb") as out, (folder / f"err-{rank}").open("wb") as err:
+            yield host.popen([*launcher, *command], env=environment(), stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+
+
+def start_weft(arguments: Sequence[str], members: Sequence[Host], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    command = ["-m", "weft", *arguments, "--insecure", "--run-dir", str(folder / "run")]
+    return start_torchrun(sys.executable, command, members, folder)
+
+
+def follow(
+    side: str,
+    members: Sequence[Host],
+    launch: Iterator[subprocess.Popen[bytes]],
+    folder: Path,
+    until_step: int,
+    until_loss: float,
+    poll_s: float = 0.05,
+) -> Timed:
+    """Start the processes of ``launch``, and follow them until an evaluation reaches ``until_step`` or ``until_loss``.
+
+    The workers write the timestamps, so ``poll_s`` affects only when the byte counters are read.
+    """
+    timed = Timed(side, len(members))
+    read = read_weft if side.startswith("weft") else read_peer
+    # These keep the hosts' counters readable after the workers have exited.
+    idle = [host.popen(["sleep", "infinity"]) for host in members]
+    begun = last_printed = last_progress = time.time()
+    processes = list(launch)
+    while True:
+        time.sleep(poll_s)
+        exit_codes = [process.poll() for process in processes]
+        new = [(step, at - begun, loss) for step, at, loss in read(folder)[len(timed.marks) :]]
+        if new:
+            last_progress = time.time()
+            sent = statistics.mean(bytes_sent(process.pid) for process in idle)
+            if not timed.marks:
+                timed.counted_from = new[-1][0]
+                timed.sent_before = sent
+            timed.sent = sent - timed.sent_before
+            timed.marks += new
+        if any(is_over(mark, until_step, until_loss) for mark in new):
+            return timed
+        if timed.marks and time.time() - last_printed > 15:
+            last_printed = time.time()
+            step, seconds, _ = timed.marks[-1]
+            print(f"    {side}, {timed.world} hosts: step {step} after {seconds:.0f} s", flush=True)
+        exited = any(exit_codes) or exit_codes[0] is not None
+        if exited or time.time() - last_progress > SILENCE_S:
+            why = f"exit {exit_codes}" if exited else f"no step for {SILENCE_S:g} s"
+            timed.failed = f"{why}: {(folder / 'err-0').read_text()[-5000:]}"
+            return timed
+
+
+def is_over(mark: tuple[int, float, float | None], until_step: int, until_loss: float) -> bool:
+    step, _, loss = mark
+    return loss is not None and (step >= until_step or loss <= until_loss)
+
+
+def weft_command(compress: str | None, setup: Setup, steps: int, eval_every: int, seed: int = 0) -> list[str]:
+    options = ["-t", f"size={setup.size}", "-t", f"test_windows={setup.test_windows}", *setup.options]
+    sizes = [
+        "--batch",
+        str(setup.share * setup.world),
+        "--steps",
+        str(steps),
+        "--eval-every",
+        str(eval_every),
+        "--seed",
+        str(seed),
+    ]
+    if compress is not None:
+        options += ["--compress", compress]
+    return ["run", TARGET, *options, *sizes, "--save-every", "0"]
+
+
+def peer_command(hook: str, setup: Setup, steps: int, until_step: int, eval_every: int, seed: int = 0) -> list[str]:
+    sizes = [
+        "--batch",
+        str(setup.share * setup.world),
+        "--steps",
+        str(steps),
+        "--until-step",
+        str(until_step),
+        "--seed",
+        str(seed),
+    ]
+    options = json.dumps({"size": setup.size, "test_windows": setup.test_windows})
+    what = [str(PEERS / "slow_link.py"), TASK, "--options", options, "--hook", hook]
+    return [*what, *sizes, "--eval-every", str(eval_every)]
+
+
+def environment() -> dict[str, str]:
+    return dict(os.environ) | ENV
+
+
+def read_weft(folder: Path) -> list[tuple[int, float, float | None]]:
+    path = folder / "run" / "events.jsonl"
+    if not path.exists():
+        return []
+    marks: list[tuple[int, float, float | None]] = []
+    for event in read_events(path):
+        if event.kind == "ticks" and event.member == 0:
+            marks.append((event.values["last"], event.time, None))
+        elif event.kind == "eval":
+            marks.append((event.step, event.time, event.values["loss"]))
+    return marks
+
+
+def read_peer(folder: Path) -> list[tuple[int, float, float | None]]:
+    lines = (folder / "out-0").read_bytes().split(b"\n")[:-1]
+    told = [json.loads(line) for line in lines if line.startswith(b"{")]
+    return [(t["step"], t["time"], t.get("loss")) for t in told]
+
+
+def bytes_sent(pid: int) -> int:
+    """Return the bytes sent by the network interface of the host that the process runs on."""
+    for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines():
+        name, _, counters = line.partition(":")
+        if name.strip() == "eth0":
+            return int(counters.split()[8])
+    raise RuntimeError(f"process {pid} sees no eth0")

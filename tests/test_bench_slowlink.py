@@ -1,0 +1,72 @@
+"""The latency relay and the figures of the slow-link benchmark."""
+
+import importlib
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from weft.testing.hosts import hosts
+
+ECHO = """
+import socket
+server = socket.create_server(("", 5000))
+print(flush=True)
+server.settimeout(20)
+connection, _ = server.accept()
+connection.settimeout(20)
+connection.sendall(connection.makefile("rb").read())
+"""
+SEND = """
+import os, socket, sys
+data = os.urandom(100_000)
+connection = socket.create_connection((sys.argv[1], 5000), 20)
+connection.sendall(data)
+connection.shutdown(socket.SHUT_WR)
+assert connection.makefile("rb").read() == data
+"""
+
+
+@pytest.fixture
+def streaming(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "bench")
+    return importlib.import_module("slowlink_streaming")
+
+
+@pytest.mark.parametrize(
+    ("ours", "peers", "expected"),
+    [
+        ([3, 2, 1], [[3, 3, 2], [3, 3, 3, 3]], {"seconds": 20, "speedup": 1.5}),
+        ([3, 2, 1], [[3, 3, 3], [3, 3, 3, 2]], {"seconds": 20, "speedup_at_least": 1.5}),
+        ([3, 2, 1], [], {"seconds": 20}),
+        ([3, float("nan")], [[3, 3, 2]], {}),
+    ],
+)
+def test_a_missed_target_gives_only_a_lower_bound(
+    streaming: ModuleType, ours: list[float], peers: list[list[float]], expected: dict[str, float]
+) -> None:
+    def finish(losses: list[float]) -> Any:
+        marks = [(100 * k, 10.0 * k, loss) for k, loss in enumerate(losses, 1)]
+        return streaming.Finish.of(streaming.Result("side", 2, marks), target=2)
+
+    assert streaming.time_figures(finish(ours), [finish(peer) for peer in peers]) == expected
+
+
+@pytest.mark.multiprocess
+@pytest.mark.hosts
+@pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK) or os.geteuid() != 0, reason="needs root and TUN devices")
+def test_relay_delays_packets_and_sends_them_intact_through_eth0(streaming: ModuleType) -> None:
+    with hosts(2, rate="10mbit") as (a, b):
+        streaming.add_latency([a, b], 0.02)
+        assert streaming.round_trip_s(a, b) >= 0.04  # a lower bound, which holds under any load
+        idle = a.popen(["sleep", "infinity"])
+        with b.popen([sys.executable, "-c", ECHO], stdout=subprocess.PIPE) as server:
+            assert server.stdout is not None
+            assert select.select([server.stdout], [], [], 20)[0]
+            a.run([sys.executable, "-c", SEND, b.address])
+        assert importlib.import_module("slowlink_runner").bytes_sent(idle.pid) > 100_000
