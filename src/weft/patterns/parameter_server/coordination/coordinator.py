@@ -25,6 +25,8 @@ from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
 from weft.patterns.training.evaluation import MetricTotals
 
+SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
+
 
 class Coordinator:
     """The part of a server that assigns work and decides when a global batch is applied.
@@ -209,10 +211,13 @@ class Coordinator:
         """Send a training or evaluation order to a worker.
 
         If this server serves shard 0 and has the required version, a training order includes the shard's parameters,
-        which saves the worker a round trip.
+        which saves the worker a round trip. A large shard is left out if there are other shards. The worker requests
+        those only once the whole order has arrived, so the other servers' links would be idle until then.
         """
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
-        if first is None or isinstance(order, m.EvaluateOrder) or order.version > first.store.version:
+        layouts = self.server.layouts
+        delays_pulls = len(layouts) > 1 and layouts[0].nbytes > SMALL_SHARD_BYTES
+        if first is None or delays_pulls or isinstance(order, m.EvaluateOrder) or order.version > first.store.version:
             self.outbox.send(worker, order)
             return
         included_version = msgspec.structs.replace(order, included_version=first.store.version)
