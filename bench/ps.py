@@ -1,6 +1,7 @@
 """Parameter server benchmarks: push-pull time, stragglers, sparse tables, failover and scaling.
 
     python bench/ps.py [--quick] [--rounds N] [--only pushpull stragglers sparse failover growth hosts] [--save]
+    python bench/ps.py --only pushpull [--sizes 4KB 1MB] [--workers 4] [--peers rpc] [--save]
 
 Parts:
     pushpull: One or four workers push a gradient of 4 KB, 1 MB, 25 MB or 100 MB and pull the new parameters. Weft's
@@ -22,6 +23,7 @@ Parts:
         and the throughput relative to dense pushes.
 
 --quick skips growth, the 1 MB and 100 MB sizes, "bare", the permanent straggler, and Ray, which takes 6 s to start.
+--sizes, --workers and --peers select cases of pushpull. --save adds the selection to the names of the result files.
 
 The last line is a JSON object with pushpull_25MB_GBps, pushpull_100MB_over_copy, 25MB_over_bare, vs_best_peer_1MB,
 vs_best_peer_25MB, rtt_vs_best_peer, straggler_gain, sparse_bytes_ratio, sparse_vs_dense, failover_p95_s, stopped_p95_s,
@@ -42,7 +44,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -63,6 +65,7 @@ from weft.testing import slow
 
 SIZES = {"4KB": 1 << 10, "1MB": 1 << 18, "25MB": 25 << 18, "100MB": 100 << 18}  # float32 elements
 REPEATS = {"4KB": 1500, "1MB": 1000, "25MB": 100, "100MB": 30}  # about a second of steps
+BASELINES = ("rpc", "ray")
 WARM_UP = 5
 CORES = len(os.sched_getaffinity(0))
 PICTURE = Path(__file__).parent.parent / "docs" / "ps_growth.svg"
@@ -120,22 +123,30 @@ def peer_s(program: str, numel: int, workers: int, repeats: int) -> float:
     return statistics.median(json.loads(said.strip().splitlines()[-1]))
 
 
-def peers(say: Any) -> dict[str, Callable[[int, int, int], float]]:
-    """Return the baselines that can be installed on this machine."""
-    found = {"rpc": partial(peer_s, "ps_rpc.py")}
-    if why := peer_extra("ray"):
+def peers(names: Sequence[str], say: Any) -> dict[str, Callable[[int, int, int], float]]:
+    """Return those of the named baselines that can be installed on this machine."""
+    found: dict[str, Callable[[int, int, int], float]] = {name: partial(peer_s, f"ps_{name}.py") for name in names}
+    if "ray" in found and (why := peer_extra("ray")):
         say(f"ray does not take part: {why}")
-    else:
-        found["ray"] = partial(peer_s, "ps_ray.py")
+        del found["ray"]
+    if not found:
+        raise SystemExit("None of the selected baselines can be installed. Add rpc to --peers.")
     return found
 
 
-def pushpull(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def pushpull(
+    rounds: int,
+    quick: bool,
+    say: Any,
+    sizes: Sequence[str] = (),
+    worker_counts: Sequence[int] = (),
+    baselines: Sequence[str] = (),
+) -> tuple[dict[str, Any], dict[str, Any]]:
     figures: dict[str, Any] = {}
     samples: dict[str, Any] = {}
-    names = ["4KB", "25MB"] if quick else list(SIZES)
-    others = {"rpc": partial(peer_s, "ps_rpc.py")} if quick else peers(say)
-    for workers in (1,) if quick else (1, 4):
+    names = sizes or (["4KB", "25MB"] if quick else list(SIZES))
+    others = peers(baselines or (["rpc"] if quick else BASELINES), say)
+    for workers in worker_counts or ((1,) if quick else (1, 4)):
         for name in names:
             arms = [("ours", ours_s), *others.items()]
             if workers == 1 and not quick:
@@ -479,7 +490,7 @@ def hosts(rounds: int, quick: bool, say: Callable[[str], None]) -> tuple[dict[st
     return {"two_server_hosts_over_one": ratio(two, one).median}, speeds
 
 
-PARTS = {
+PARTS: dict[str, Callable[..., tuple[dict[str, Any], Any]]] = {
     "pushpull": pushpull,
     "stragglers": stragglers,
     "sparse": sparse,
@@ -495,7 +506,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help="repeats of everything (default 5; 1 with --quick)")
     parser.add_argument("--only", nargs="+", choices=PARTS, help="default: all but hosts; --quick also skips growth")
     parser.add_argument("--save", action="store_true", help="write bench/results/ps.json and .md")
+    parser.add_argument("--sizes", nargs="+", choices=SIZES, default=[], help="gradient sizes of pushpull")
+    parser.add_argument("--workers", nargs="+", type=int, choices=(1, 4), default=[], help="worker counts of pushpull")
+    parser.add_argument("--peers", nargs="+", choices=BASELINES, default=[], help="baselines of pushpull")
     args = parser.parse_args()
+    selection = [*args.sizes, *(f"{count}workers" for count in args.workers), *args.peers]
+    if selection and args.only != ["pushpull"]:
+        parser.error("--sizes, --workers and --peers apply only to pushpull. Use them with --only pushpull.")
+    parts = PARTS | {"pushpull": partial(pushpull, sizes=args.sizes, worker_counts=args.workers, baselines=args.peers)}
     rounds = args.rounds or (1 if args.quick else 5)
     where = machine()
     lines: list[str] = []
@@ -509,7 +527,7 @@ def main() -> None:
     say(f"{where['cpu']}, {where['cores']} cores, torch {where['torch']}, {rounds} rounds; median [least..greatest]")
     with weft.warm():
         for name in args.only or [name for name in PARTS if name != "hosts" and (name != "growth" or not args.quick)]:
-            own, samples[name] = PARTS[name](rounds, args.quick, say)
+            own, samples[name] = parts[name](rounds, args.quick, say)
             figures |= own
     if args.save and "growth" in samples:
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
@@ -519,7 +537,8 @@ def main() -> None:
         print(f"wrote {PICTURE}")
     if args.save:
         command = " ".join(["python", *sys.argv])
-        for path in save("ps", where, lines, {"ratios": figures, "samples": samples}, command, args.only or []):
+        suffixes = [*(args.only or []), *selection]
+        for path in save("ps", where, lines, {"ratios": figures, "samples": samples}, command, suffixes):
             print(f"wrote {path}")
     print(json.dumps(figures))
 
