@@ -66,9 +66,9 @@ def snapshot_bytes(config: Config, facts: Facts, pattern: Pattern, nbytes: int) 
 def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: int, used_bytes: int) -> Saving:
     """Choose the way to save. ``used_bytes`` is the memory that the run's processes are predicted to need."""
     recovery = pattern.recovery
-    writers = len({recovery.writer_for(rank) for rank in range(config.workers)})
+    copies = recovery.saved_copies(config.workers)
     nbytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
-    nbytes += writers * facts.optimizer.state_bytes + (writers > 1) * writers * sum(facts.gradient_bytes.values())
+    nbytes += copies * facts.optimizer.state_bytes + (copies > 1) * copies * sum(facts.gradient_bytes.values())
     host_bytes = snapshot_bytes(config, facts, pattern, nbytes)
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
     room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)

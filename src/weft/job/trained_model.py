@@ -24,8 +24,6 @@ from weft.resilience.scoreboard import Best, Scores
 from weft.storage.run_folder import RunFolder
 from weft.task import Task
 
-LAZY = ("model", "optimizer", "optimizers")  # scripts save a list of optimizers
-
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
     """Load the model from a run's latest or best checkpoint. If ``task`` is None, the run's own task builds it."""
@@ -122,8 +120,8 @@ def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, li
             raise CheckpointError(
                 f"The run {str(folder.location)!r} has no checkpoint for step {step}. Available steps: {have}."
             )
-        return checkpoint.load(steps[step], only=(COMMON_PART,), lazy=LAZY), []
-    found, skipped = checkpoint.newest_good(folder.stored_checkpoints, only=(COMMON_PART,), lazy=LAZY)
+        return checkpoint.load(steps[step], only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE), []
+    found, skipped = checkpoint.newest_good(folder.stored_checkpoints, only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
     if found is None:
         raise CheckpointError(f"{str(folder.location)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return found, skipped

@@ -334,6 +334,10 @@ class Recovery(Aspect[P_co]):
         """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""
         return 0
 
+    def saved_copies(self, workers: int) -> int:
+        """Return the number of full optimizer states for which a checkpoint needs room."""
+        return len({self.writer_for(rank) for rank in range(workers)})
+
     def extra_state(self, workers: int) -> list[ExtraState]:
         """Describe the pattern-specific state in a checkpoint.
 

@@ -70,10 +70,13 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         # Read the other workers' own state only if it has to be merged or divided.
         own = pattern.recovery.writer_for(rank)
         alike = manifest.world == workers and not lost and saved.recovery.writer_for(rank) == own
-        only = (COMMON_PART, part_of(own)) if alike or saved.capabilities.splits_model else None
-        is_lazy = pattern.capabilities.splits_model and INNER not in lost
+        was_split = saved.capabilities.splits_model
+        only = (COMMON_PART, part_of(own)) if alike or (was_split and INNER not in lost) else None
+        is_lazy = pattern.capabilities.splits_model or (was_split and INNER in lost)
         found = load(only=only, lazy=checkpoint.LARGE_STATE if is_lazy else ())
-    parts = drop_extra_state(found.parts, lost) if lost else found.parts
+        parts = drop_extra_state(found.parts, lost) if lost else found.parts
+        if is_lazy and not pattern.capabilities.splits_model:
+            parts = checkpoint.materialize(parts)
     return Resume(found.step, found.world, parts, found.meta)
 
 

@@ -14,8 +14,7 @@ Traffic drops by a factor of H. Each worker keeps and checkpoints the state of i
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
@@ -30,24 +29,22 @@ from weft.patterns.aspects import (
     LOCAL,
     OUTER,
     Capabilities,
-    CostModel,
     ExtraState,
     OptionResolver,
     Recovery,
-    round_header_numel,
 )
 from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
+from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
+from weft.patterns.model_parallel.device_mesh import DATA
+from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
-from weft.plan import LinkPlan
 from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from weft.config import Config
 
-ISLAND = "island"
-ROUNDS = "rounds"  # the group in which overlapped rounds communicate
 MIN_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
 
 
@@ -66,7 +63,7 @@ class LocalSGD(Pattern):
             the learning rate falls to half of its peak.
         island: Number of adjacent workers that all-reduce their gradients at every step.
         compress: Codec for the parameter deltas, such as ``"int8"``, or ``"none"`` or ``"auto"``.
-        within: The ``AllReduce`` options used within an island, such as ``clip_norm``.
+        within: The pattern within an island, ``AllReduce`` or ``Sharded``, with options such as ``clip_norm``.
         fragments: Number of parts of the model that are averaged in turn, each once per period.
         delay_steps: Number of steps after which a round's result is applied. Training continues meanwhile.
         alpha: Weight of a worker's own parameters when a delayed result is applied. With ``"progress"``, the worker
@@ -90,14 +87,14 @@ class LocalSGD(Pattern):
         "of uneven speed"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on every worker",
+        "where do parameters live": "on every worker, or sharded across each island",
         "who talks to whom": "every worker with every other; workers in an island also at every step",
         "when": "after a number of local steps (`every`)",
         "what travels": "each worker's parameter deltas",
         "how combined": "mean weighted by examples, then a step of the outer optimizer",
     }
     nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {
-        "within": (("allreduce",), "the workers of an island must hold identical replicas after each step")
+        "within": (("allreduce", "sharded"), "an island must be synchronous and data-parallel")
     }
 
     every: int | Literal["epoch", "auto"] = option_field(
@@ -141,6 +138,14 @@ class LocalSGD(Pattern):
                 )
         if isinstance(self.within, AllReduce):
             _check_within(self.within)
+        if isinstance(self.within, Sharded):
+            _check_sharded(self, self.within)
+            vars(self).update(  # these replace the class's values
+                capabilities=self.within.capabilities,
+                tier=self.within.tier,
+                worker="weft.patterns.local_sgd.sharded_worker",
+                preflight="weft.patterns.local_sgd.sharded_preflight",
+            )
         for name, least in {"every": 1, "start": 0, "island": 1, "fragments": 1, "delay_steps": 0}.items():
             value = getattr(self, name)
             if isinstance(value, int) and value < least:
@@ -158,6 +163,31 @@ class LocalSGD(Pattern):
                 f"fragment needs a step of its own, and must arrive before it is sent again. Use every={shortest} or "
                 "a larger number."
             )
+
+    @property
+    def is_sharded(self) -> bool:
+        return isinstance(self.within, Sharded)
+
+    def num_islands(self, workers: int) -> int:
+        """Return the number of islands. Raise ConfigError if the workers do not fill them."""
+        if workers % self.island:
+            raise ConfigError(
+                f"island={self.island} does not divide the number of workers ({workers}), so the workers "
+                "cannot form groups of equal size. Change island or --workers."
+            )
+        return workers // self.island
+
+    def sharded(self, workers: int) -> Sharded:
+        """Return ``within`` with one replica per island, which gives every worker the same shards as this pattern."""
+        assert isinstance(self.within, Sharded)
+        return replace(self.within, replicas=self.num_islands(workers))
+
+    def averaged_part(self, facts: Facts, workers: int) -> tuple[Facts, int]:
+        """Return the facts of the parameters that one worker sends in a round, and how many workers average them."""
+        if not self.is_sharded:
+            return facts, workers
+        split = self.sharded(workers).split(facts, workers)
+        return msgspec.structs.replace(facts, params=[split.held_part(p) for p in facts.params]), split.layout.data
 
     @property
     def is_streaming(self) -> bool:
@@ -186,7 +216,8 @@ class LocalSGD(Pattern):
         return names
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "holds the full model, trains on its local batch, averages periodically"
+        holds = "a shard of its island's model" if self.is_sharded else "the full model"
+        does = f"holds {holds}, trains on its local batch, averages periodically"
         return (self.worker_role(workers, does),)
 
     def local_start_step(self, facts: Facts) -> int:
@@ -202,12 +233,9 @@ class LocalSGD(Pattern):
         )
 
     def check(self, facts: Facts, config: Config) -> None:
-        self.within.check(facts, config)
-        if config.workers % self.island:
-            raise ConfigError(
-                f"island={self.island} does not divide the number of workers ({config.workers}), so the workers "
-                "cannot form groups of equal size. Change island or --workers."
-            )
+        self.num_islands(config.workers)
+        within = self.sharded(config.workers) if self.is_sharded else self.within
+        within.check(facts, config)
         tensors = sum(p.trainable for p in facts.params)
         if self.fragments > tensors:
             raise ConfigError(
@@ -232,6 +260,11 @@ class LocalSGD(Pattern):
             )
 
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
+        if self.is_sharded:
+            result = self.sharded(workers).groups(facts, workers)
+            if self.is_streaming:
+                result += [replace(group, name=ROUNDS, aside=True) for group in result if group.name == DATA]
+            return result
         running = facts.running_bytes
         trained = facts.trainable_bytes
         gradients = sum(facts.gradient_bytes.values()) + running
@@ -262,7 +295,7 @@ class LocalSGD(Pattern):
         return count
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        result = []
+        result = self.sharded(config.workers).notes(facts, config) if self.is_sharded else []
         if start := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
             result.append(f"Workers all-reduce gradients until step {start}{why}, and then train independently.")
@@ -275,10 +308,11 @@ class LocalSGD(Pattern):
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
         if self.compress != NONE:
-            result += CompressionPlan(self.compress, facts, of_gradients=False).notes(config.workers)
+            part, senders = self.averaged_part(facts, config.workers)
+            result += CompressionPlan(self.compress, part, of_gradients=False).notes(senders)
         if self.island == config.workers and self.outer == Outer.presets["average"]:
             result.append(
-                "All workers are in one island, so averaging changes nothing. --pattern allreduce gives the same "
+                f"All workers are in one island, so averaging changes nothing. --pattern {self.within} gives the same "
                 "result with less traffic."
             )
         if self.is_streaming:
@@ -319,6 +353,30 @@ class LocalSGD(Pattern):
         return LocalSGDResolver(self)
 
 
+def _check_sharded(pattern: LocalSGD, within: Sharded) -> None:
+    """Reject the options that do not work with sharded islands."""
+    if pattern.island == 1:
+        raise Incompatible(
+            "within=sharded has no effect with island=1, because one worker holds the whole model. Set island to the "
+            "number of workers that share a model."
+        )
+    if within.replicas > 1:
+        raise Incompatible(
+            f"within.replicas={within.replicas} is not supported, because each island holds one replica. Remove the "
+            "option, and use smaller islands."
+        )
+    if pattern.start:
+        raise Incompatible(
+            f"start={pattern.start} is not supported with within=sharded, whose islands never exchange gradients. "
+            "Train the first steps with --pattern sharded, and resume with --pattern localsgd."
+        )
+    if pattern.compress == AUTO:
+        raise Incompatible(
+            "compress=auto is not supported with within=sharded, because it times the codecs on the whole model. "
+            "Choose a codec, such as compress=int8."
+        )
+
+
 def _check_within(within: AllReduce) -> None:
     """Reject the ``AllReduce`` options that do not work within an island."""
     if within.compress != NONE:
@@ -345,64 +403,6 @@ def _check_within(within: AllReduce) -> None:
         )
 
 
-class LocalSGDCosts(CostModel[LocalSGD]):
-    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
-        return self.pattern.rounds(facts, config) / config.total_steps(facts.train_examples)
-
-    def traffic(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        pattern = self.pattern
-        result: list[LinkPlan] = []
-        workers, total = config.workers, config.total_steps(facts.train_examples)
-        if pattern.island > 1 and (inside := pattern.inner.group_traffic(facts, pattern.island, bytes_for, transport)):
-            islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
-            who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
-            per_step = round(inside.bytes_per_step * (total - pattern.local_start_step(facts)) / total)
-            result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=per_step))
-        if workers == 1:
-            return result
-        extra_bytes = facts.running_bytes + 8 * round_header_numel(workers)
-        round_bytes = bytes_for(facts.trainable_bytes + extra_bytes, workers)
-        rounds = pattern.rounds(facts, config)
-        if pattern.compress != NONE:
-            round_bytes = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
-                extra_bytes, workers, bytes_for, transport
-            )
-        dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
-        how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
-        what = f"parameter deltas ({dtypes}){how}, {round_bytes:,} bytes in each of {rounds} averaging rounds"
-        sent = round_bytes * rounds
-        if pattern.is_streaming:
-            what += f", as {pattern.fragments} fragment(s) that have {pattern.delay_steps} steps to arrive"
-        if (start := pattern.local_start_step(facts)) and (
-            warmup := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
-        ):
-            what += f"; in the first {start} steps {warmup.what} instead, {warmup.bytes_per_step:,} bytes per step"
-            sent += warmup.bytes_per_step * start
-        return [
-            *result,
-            LinkPlan(
-                members=f"all {workers} workers",
-                transport=transport,
-                bytes_per_step=round(sent / total),
-                what=what,
-            ),
-        ]
-
-    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        pattern = self.pattern
-        result = pattern.inner.alone().costs.worker_memory(facts, pattern.island, transport)
-        trained = facts.trainable_bytes
-        if pattern.compress != NONE and workers > 1:
-            result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
-        if pattern.start and workers > 1:
-            result["gradients"] += trained  # flat buffers for the global all-reduce, in addition to the island's
-        if pattern.is_streaming:  # during an evaluation or a save, and with alpha=progress during a round
-            result["local model"] = trained * (2 if pattern.merge_weight is None else 1)
-        return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # anchor, delta, momentum
-
-
 class LocalSGDRecovery(Recovery[LocalSGD]):
     takes_snapshots = True
     replays_bad_steps = True
@@ -426,7 +426,12 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
 
     def writer_for(self, rank: int) -> int:
         pattern = self.pattern
-        return rank if pattern.compress != NONE or pattern.is_streaming else rank - rank % pattern.island
+        if pattern.compress != NONE or pattern.is_streaming or pattern.is_sharded:
+            return rank
+        return rank - rank % pattern.island
+
+    def saved_copies(self, workers: int) -> int:
+        return self.pattern.num_islands(workers) if self.pattern.is_sharded else super().saved_copies(workers)
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
@@ -437,11 +442,14 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
             states.append(ExtraState(INNER, f"{islands} of {pattern.island}", note))
         if pattern.outer.momentum:
             states.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
+        layout = f"{pattern.compress}, {islands} of {pattern.island}, {pattern.within.name}"
         if pattern.is_streaming:
             schedule = (pattern.every, pattern.start, pattern.fragments, pattern.delay_steps, pattern.merge_weight)
-            layout = f"{schedule}, {pattern.compress}, {islands} of {pattern.island}"
             note = "the workers' steps since each fragment's last round, and any error feedback, are dropped"
-            states.append(ExtraState(LOCAL, layout, note))
+            states.append(ExtraState(LOCAL, f"{schedule}, {layout}", note))
+        elif pattern.is_sharded:
+            if pattern.compress != NONE and islands > 1:
+                states.append(ExtraState(LOCAL, layout, parse(pattern.compress).dropped("parameter deltas")))
         elif pattern.compress != NONE and workers > 1:
             states.append(
                 ExtraState(

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from weft.codecs.spec import NONE
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
-from weft.patterns.aspects import OUTER_MOMENTUM
+from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
+from weft.patterns.local_sgd.costs import ISLAND
 from weft.patterns.local_sgd.fragment import Fragment
-from weft.patterns.local_sgd.pattern import ISLAND, LocalSGD
+from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.training.compressed_buffers import STATE
 from weft.patterns.training.exchange import PeriodicExchange, WorkerModel, request_flags
 from weft.patterns.training.flat_buffers import FlatBuffers
@@ -22,6 +22,7 @@ from weft.patterns.training.gradient_all_reduce import (
 )
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.update import Update
+from weft.resilience.checkpoint import materialize
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
@@ -40,20 +41,14 @@ class PeriodicAveraging(PeriodicExchange):
         assert pattern.every != "auto"
         self.outer = outer = pattern.outer
         self.replica = replica
-        self.link = replica.link
         self.every = pattern.every
         self.start = pattern.local_start_step(ctx.facts)
         self.island_size = island_size = pattern.island
 
         # Gradients are averaged over all ranks until step `start`, and then only within the island.
         first = ctx.rank - ctx.rank % island_size
-        self.inner = GradientAllReduce(
-            replica,
-            link=ctx.groups.get(ISLAND) or SoloLink(),
-            ranks=range(first, first + island_size),
-        )
-        stride = island_size if pattern.compress == NONE else 1  # with a codec, every rank has error feedback to save
-        self.writers = range(0, ctx.world, stride)
+        self._connect(range(first, first + island_size))
+        self.writers = [rank for rank in range(ctx.world) if pattern.recovery.writer_for(rank) == rank]
         self.is_local = replica.step >= self.start
         if not self.is_local:
             self.warmup = GradientAllReduce(replica, self.link)
@@ -68,8 +63,22 @@ class PeriodicAveraging(PeriodicExchange):
         self.running = RunningBuffers(replica, self.link)
         self._start_period()
 
+    def _connect(self, island: range) -> None:
+        """Set the exchange among the ranks of ``island``, the link for rounds, and the tensors that rounds average."""
+        replica = self.replica
+        self.inner = GradientAllReduce(replica, replica.ctx.groups.get(ISLAND) or SoloLink(), island)
+        self.link = replica.link
+        self.params = replica.params
+
+    def _step_weight(self, own: float) -> float:
+        """Return what this step adds to this rank's weight in a round, given the weight of its local batch."""
+        return own
+
+    def _request_flags(self) -> float:
+        return request_flags(self.replica.ctx)
+
     def _make_fragments(self, compress: str) -> list[Fragment]:
-        return [Fragment(self.replica.params, self.link, compress, self.replica.seed)]
+        return [Fragment(self.params, self.link, compress, self.replica.seed)]
 
     def gradients(self, update: Update) -> Update:
         if self.finite_check is not None:
@@ -79,10 +88,11 @@ class PeriodicAveraging(PeriodicExchange):
             self.stop = self.warmup.stop
             self.snapshot = self.warmup.snapshot
             return update
+        mean = self.inner.gradients(update)
         for fragment in self.fragments:
-            fragment.weight += update.weight
+            fragment.weight += self._step_weight(update.weight)
             fragment.global_examples += self.replica.report.examples
-        return self.inner.gradients(update)
+        return mean
 
     def after_step(self, step: int) -> None:
         if not self.is_local:
@@ -121,7 +131,7 @@ class PeriodicAveraging(PeriodicExchange):
         # Sum the deltas, the running buffers and the header in one all-reduce.
         if self.running.count != len(replica.running):
             self.running = RunningBuffers(replica, link)
-        scale = whole.stage(request_flags(replica.ctx), len(replica.late_buffers))
+        scale = whole.stage(self._request_flags(), len(replica.late_buffers))
         correction = whole.all_reduce(replica.step, self.running.stage(scale))
         _, flags, late_buffers = whole.rows.T.tolist()
         self.agree(flags)
@@ -132,7 +142,7 @@ class PeriodicAveraging(PeriodicExchange):
 
         # Take the outer step, and continue from its result.
         whole.step(self.optimizer)
-        whole.anchor.copy_to(replica.params)
+        whole.anchor.copy_to(self.params)
         self.local_steps = 0
 
     @torch.no_grad()
@@ -159,7 +169,7 @@ class PeriodicAveraging(PeriodicExchange):
 
     def _outer_momentum(self) -> dict[str, torch.Tensor]:
         """Return the momentum by parameter name. A fragment has none before its first round."""
-        momentum = {}
+        momentum: dict[str, torch.Tensor] = {}
         for fragment in self.fragments:
             flats = [self.optimizer.state[flat].get("momentum_buffer") for flat in fragment.outer_params]
             if all(flat is not None for flat in flats):
@@ -186,16 +196,33 @@ class PeriodicAveraging(PeriodicExchange):
         if saved and self.outer.momentum:
             for fragment in self.fragments:
                 momentum = FlatBuffers(fragment.params, SoloLink(), first=fragment.anchor.first)
-                momentum.load_views(momentum.views | saved)
+                for name in momentum.views.keys() & saved:
+                    self._read_momentum(name, saved[name], momentum.views[name])
                 for param, flat in zip(fragment.outer_params, momentum.buffers, strict=True):
                     self.optimizer.state[param]["momentum_buffer"] = flat
-        for writer in (self.link.rank, self.inner.ranks[0]):
-            part = resume.parts.get(part_of(writer), {})
-            if "optimizer" in part:
-                load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, part["optimizer"])
-                break
+        self._load_optimizer(resume)
         self._start_period()
         self._load_fragments(resume)
 
+    def _read_momentum(self, name: str, saved: Any, out: torch.Tensor) -> None:
+        out.copy_(saved)
+
+    def _load_optimizer(self, resume: Resume) -> None:
+        state = island_optimizer(resume, self.link.rank, self.island_size)
+        if state is not None:
+            load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, state)
+
+    def _local_state(self, resume: Resume) -> Any:
+        return materialize(resume.parts.get(part_of(self.replica.ctx.rank), {}).get(LOCAL))
+
     def _load_fragments(self, resume: Resume) -> None:
         self.fragments[0].delta.load(resume)
+
+
+def island_optimizer(resume: Resume, rank: int, island_size: int) -> Any:
+    """Return the optimizer state that ``rank`` or the first rank of its island saved, or None."""
+    for writer in (rank, rank - rank % island_size):
+        part = resume.parts.get(part_of(writer), {})
+        if "optimizer" in part:
+            return part["optimizer"]
+    return None

@@ -20,15 +20,15 @@ import torch
 from torch import Tensor
 
 from weft.comm.trace_spans import SECOND_THREAD
-from weft.config import part_of
 from weft.errors import CommError, DeadlineExceeded
 from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
 from weft.patterns.context import Resume
+from weft.patterns.local_sgd.costs import ROUNDS
 from weft.patterns.local_sgd.fragment import Fragment
-from weft.patterns.local_sgd.pattern import ROUNDS, LocalSGD
+from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.patterns.training.compressed_buffers import CompressedBuffers
-from weft.patterns.training.exchange import WorkerModel, request_flags
+from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
 
 
@@ -44,7 +44,6 @@ class StreamingAveraging(PeriodicAveraging):
         super().__init__(replica, pattern)
         self.period = int(pattern.every)
         self.offsets = pattern.offsets
-        self.writers = range(replica.ctx.world)
         replica.background_groups = [ROUNDS]
         self.thread = ThreadPoolExecutor(1, SECOND_THREAD)
         self.transfers: dict[int, Future[float]] = {}  # by fragment
@@ -56,7 +55,7 @@ class StreamingAveraging(PeriodicAveraging):
         replica = self.replica
         link = replica.ctx.groups.get(ROUNDS, self.link)
         return [
-            Fragment({name: replica.params[name] for name in names}, link, compress, replica.seed + p)
+            Fragment({name: self.params[name] for name in names}, link, compress, replica.seed + p)
             for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts))
         ]
 
@@ -76,11 +75,14 @@ class StreamingAveraging(PeriodicAveraging):
         fragment = self.fragments[p]
         if fragment is self.fragments[-1] and replica.running:
             self._average_buffers()
-        fragment.stage(request_flags(replica.ctx), len(replica.late_buffers))
+        fragment.stage(self._request_flags(), len(replica.late_buffers))
         if self.pattern.merge_weight is None:
             self.sent |= {name: param.clone() for name, param in fragment.params.items()}
         self.in_flight[p] = step + self.pattern.delay_steps
-        self.transfers[p] = self.thread.submit(self._transfer, fragment, step)
+        if replica.ctx.config.cluster == "inprocess":  # its workers take turns, so a second thread cannot communicate
+            fragment.all_reduce(step)
+        else:
+            self.transfers[p] = self.thread.submit(self._transfer, fragment, step)
 
     def _transfer(self, fragment: Fragment, step: int) -> float:
         begun = time.perf_counter()
@@ -110,6 +112,7 @@ class StreamingAveraging(PeriodicAveraging):
         for name, param in fragment.params.items():
             sent = self.sent.pop(name, None)
             if alpha is None:
+                assert sent is not None
                 param.sub_(sent).add_(fragment.anchor.views[name])
             else:
                 param.lerp_(fragment.anchor.views[name], 1 - alpha)
@@ -154,7 +157,7 @@ class StreamingAveraging(PeriodicAveraging):
     def _tensors(self) -> dict[str, Tensor]:
         replica = self.replica
         late = {name: replica.model.get_buffer(name) for name in replica.late_buffers}
-        return {**replica.params, **replica.running, **late}
+        return {**self.params, **replica.running, **late}
 
     def before_step(self) -> None:
         if self.local_model is not None:
@@ -194,7 +197,7 @@ class StreamingAveraging(PeriodicAveraging):
 
     def _load_fragments(self, resume: Resume) -> None:
         replica = self.replica
-        local = resume.parts.get(part_of(self.link.rank), {}).get(LOCAL)
+        local = self._local_state(resume)
         if local is None:
             return
         add_running_buffers(replica, local["running"])

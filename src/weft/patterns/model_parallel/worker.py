@@ -11,12 +11,12 @@ from weft.patterns.training.exchange import Exchange
 from weft.patterns.update import ClipNorm
 
 
-def make_replica(ctx: Context, pattern: SplitPattern) -> SplitReplica:
+def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] = SplitReplica) -> SplitReplica:
     chain = [ClipNorm(pattern.clip_norm)] if pattern.clip_norm is not None else []
-    return SplitReplica(ctx, pattern, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
+    return kind(ctx, pattern, accumulate=pattern.accumulate, autocast=pattern.autocast, chain=chain)
 
 
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:
-    mean = SplitMean(replica)
+    mean = SplitMean(replica, replica.mesh_position)
     mean.divergence_check = DivergenceCheck(replica, has_copy=False)
     return mean

@@ -21,6 +21,7 @@ from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import Buckets, FlatBuffers, Started
+from weft.resilience.checkpoint import materialize
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
@@ -123,9 +124,9 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
     if saved["momentum"] is None:
         return optimizer
     factor, is_mean = saved["momentum"]
-    velocity: dict[str, Tensor] = dict(saved["velocity"])
+    velocity: dict[str, Tensor] = materialize(saved["velocity"])
     for kept in (each for part in own for each in part.values()):
-        for name, share in kept.get("velocity", {}).items():
+        for name, share in materialize(kept.get("velocity", {})).items():
             velocity[name] = velocity[name] + share if name in velocity else share
     key = "exp_avg" if is_mean else "momentum_buffer"
     states = {name: dict(state) for name, state in optimizer["state"].items()}

@@ -35,7 +35,7 @@ from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
-LARGE_STATE = ("model", "optimizer", "optimizers")
+LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress")
 
 
 @dataclass(frozen=True)

@@ -95,3 +95,17 @@ class StoredTensor:
                 block.copy_(rows[:, *in_stored[1:]])
             position += rows.nbytes
         return target.numel()
+
+
+class StoredMean(StoredTensor):
+    """The mean of stored tensors, which is computed only for the region that is read."""
+
+    def __init__(self, terms: Sequence[StoredTensor]) -> None:
+        super().__init__(**vars(terms[0]))
+        self.terms = terms
+
+    def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
+        total = torch.zeros_like(out, dtype=torch.float64)
+        for term in self.terms:
+            total += term.read_into(out, offsets)
+        return out.copy_(total / len(self.terms))

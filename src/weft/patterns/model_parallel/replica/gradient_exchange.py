@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -15,12 +15,14 @@ from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain_mismatch
+from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
 from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
 from weft.patterns.update import ClipNorm, Dense, Update, multiply
+from weft.resilience.checkpoint import materialize
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
@@ -31,14 +33,17 @@ class SplitMean(GradientAllReduce):
 
     It also all-reduces the losses, example counts and stop flags across all workers. Gradients within a replica need no
     exchange here, because the backward pass has already summed them.
+
+    To involve only the workers ``ranks``, pass the ``position`` on a mesh that consists of them.
     """
 
     replica: SplitReplica
 
-    def __init__(self, replica: SplitReplica) -> None:
-        self.copies = replica.mesh_position.link_on(DATA)
-        self.shard_groups = replica.layout.groups(SHARDED)
-        super().__init__(replica, replica.link, compress=replica.split.codec)
+    def __init__(self, replica: SplitReplica, position: MeshPosition, ranks: Sequence[int] | None = None) -> None:
+        self.mesh_position = position
+        self.copies = position.link_on(DATA)
+        self.shard_groups = position.layout.groups(SHARDED)
+        super().__init__(replica, position.link, ranks, compress=replica.split.codec)
 
     def _make_buffers(self) -> FlatBuffers:
         replica = self.replica
@@ -73,8 +78,9 @@ class SplitMean(GradientAllReduce):
         with explain_mismatch(layout):
             self.link.all_reduce([*beside, order])
         by_rank = order.tolist()
-        for ranks in self.shard_groups:
-            if len({by_rank[rank] for rank in ranks}) > 1:
+        for group in self.shard_groups:
+            if len({by_rank[rank] for rank in group}) > 1:
+                ranks = tuple(self.ranks[rank] for rank in group)
                 raise Mismatch(
                     f"Workers {list(ranks)} ran different blocks of the model in step {replica.step + 1}. "
                     f"{SAME_BLOCKS}.",
@@ -97,7 +103,7 @@ class SplitMean(GradientAllReduce):
             multiply([local(gradient) for gradient in gradients.values()], correction)
         for clip in replica.chain:
             if isinstance(clip, ClipNorm):
-                clip.norm = gradient_norm(gradients, replica.mesh_position)
+                clip.norm = gradient_norm(gradients, self.mesh_position)
         are_plain = replica.optimizer_shards.are_plain
         entries = {n: Dense(local(gradient) if are_plain else gradient) for n, gradient in gradients.items()}
         return Update(cast(Any, entries), sum(replica.report.weights), update.version)
@@ -132,7 +138,7 @@ class SplitMean(GradientAllReduce):
 
     def load(self, resume: Resume) -> None:
         if isinstance(self.flat, CompressedBuffers) and STATE in resume.parts[COMMON_PART]["exchange"]:
-            kept = resume.parts[part_of(self.link.rank)][STATE]
+            kept = materialize(resume.parts[part_of(self.link.rank)][STATE])
             try:
                 self.flat.restore(kept["state"], kept["own"])
             except (KeyError, ValueError, RuntimeError):

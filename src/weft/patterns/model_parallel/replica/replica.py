@@ -54,6 +54,8 @@ class SplitReplica(Replica):
 
     computes_jointly = True
     saves_slices = True
+    #: Whether the optimizer's state differs between the replicas along the ``data`` axis.
+    has_own_optimizer = False
 
     def __init__(
         self,
@@ -86,7 +88,9 @@ class SplitReplica(Replica):
 
         self.optimizer_shards = OptimizerShards(self.optimizer, self.params, self.link.world)
         self.stepped = self.optimizer_shards.params
-        self.optimizer_state = lambda: self.sliced_state.of_optimizer(self.optimizer_shards, self.params)
+        self.optimizer_state = lambda: self.sliced_state.of_optimizer(
+            self.optimizer_shards, self.params, self.has_own_optimizer
+        )
         self.num_groups = len(self.optimizer.param_groups)
 
     @property

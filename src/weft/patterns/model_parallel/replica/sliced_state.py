@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
 from weft.patterns.facts import ParamFact
-from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE
 from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,
     distributed_like,
@@ -54,8 +54,14 @@ class SlicedState:
             state[name] = _slice_of(f"model.{name}", tensor, ranks)
         return state
 
-    def of_optimizer(self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
-        """Return the optimizer state of all stages. ``params`` holds this worker's model parameters by name."""
+    def of_optimizer(
+        self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter], per_replica: bool = False
+    ) -> dict[str, Any]:
+        """Return the optimizer state of all stages. ``params`` holds this worker's model parameters by name.
+
+        With ``per_replica``, each replica along the ``data`` axis saves its state under keys of its own.
+        """
+        prefix = f"optimizer-{self.position.place[DATA]}" if per_replica else "optimizer"
         own = optimizer_state_by_name(stepped.optimizer, stepped.params)
         with ReadFullValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}
@@ -80,7 +86,9 @@ class SlicedState:
                     tensor = placed_like(own["state"][name][key], params[name])
                 else:
                     tensor = _sharded_like(own["state"][name][key], params[name])
-                states[name][key] = _slice_of(f"optimizer.{name}.{key}", tensor, self._replicas(tensor, stages))
+                states[name][key] = _slice_of(
+                    f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica)
+                )
 
         saved = [{name for _, groups in gathered for name in groups[k]} for k in range(len(members))]
         groups = [
@@ -89,12 +97,12 @@ class SlicedState:
         ]
         return {"state": states, "param_groups": groups}
 
-    def _replicas(self, tensor: Tensor, stages: Sequence[int]) -> tuple[int, ...]:
+    def _replicas(self, tensor: Tensor, stages: Sequence[int], per_replica: bool = False) -> tuple[int, ...]:
         """Return the ranks at the pipeline ranks ``stages`` that hold the same shard of ``tensor`` as this one."""
-        axes = []
+        axes = [DATA] if per_replica else []
         if isinstance(tensor, DTensor):
             placements = zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=True)
-            axes = [axis for axis, placement in placements if not placement.is_replicate()]
+            axes += [axis for axis, placement in placements if not placement.is_replicate()]
         key = (*stages, *axes)
         if key not in self._ranks:
             layout = self.position.layout

@@ -16,6 +16,7 @@ from weft.patterns.training.memory_layout import in_layout_of
 from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
 from weft.patterns.training.saved_tensors import place_like
 from weft.resilience.checkpoint.state import encode
+from weft.resilience.checkpoint.stored_tensor import StoredMean, StoredTensor
 
 
 def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
@@ -81,6 +82,8 @@ def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _mean(values: Sequence[Any]) -> Any:
     first = values[0]
+    if isinstance(first, StoredTensor) and first.dtype.is_floating_point:
+        return StoredMean(values)
     if not (isinstance(first, torch.Tensor) and first.is_floating_point()):
         return first
     return torch.stack([v.double() for v in values]).mean(0).to(first.dtype)

@@ -1,0 +1,17 @@
+"""The preflight of sharded islands, which is that of ``sharded`` with one replica per island."""
+
+from __future__ import annotations
+
+from weft.config import Config
+from weft.patterns.facts import Facts
+from weft.patterns.local_sgd.pattern import LocalSGD
+from weft.patterns.model_parallel import preflight
+from weft.patterns.preflight.tried_task import TriedTask
+
+
+def model_builder(pattern: LocalSGD, config: Config) -> preflight.model_builder:
+    return preflight.model_builder(pattern.sharded(config.workers), config)
+
+
+def learn(pattern: LocalSGD, tried: TriedTask, facts: Facts) -> Facts:
+    return preflight.learn(pattern.sharded(tried.config.workers), tried, facts)
