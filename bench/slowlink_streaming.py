@@ -2,13 +2,13 @@
 
 The target is the validation loss of `weft run codelm --workers N --steps 1000` on one host, with the same seed. All
 contenders get the same, longer schedule, and stop at the first evaluation that reaches the target. The clock starts
-with torchrun. Weft then runs on the same link with the target's schedule, to compare its loss and bytes.
+with torchrun. In the case two, Weft also runs with the target's schedule, to compare its loss.
 
 Cases:
     two: size=tiny on two hosts at 10 Mbit/s, with three seeds.
     latency: The same with 50 ms added in each direction, for Weft only.
     four: size=tiny on four hosts at 10 Mbit/s.
-    small: size=small on two hosts at 100 Mbit/s.
+    small: size=small on two hosts at 100 Mbit/s, with a target of 200 steps.
 
 A contender is a name and its settings, such as "weft every=20 delay_steps=5 compress=int8" (options of localsgd),
 "powersgd rank=2" or "torchft sync_every=20". bench/peers/README.md lists the peers' settings.
@@ -57,7 +57,8 @@ from weft.testing.hosts import hosts
 
 TARGET_STEPS = 1000
 SCHEDULE_FACTOR = 1.2  # the contenders' schedule, relative to the target's
-EVAL_EVERY = 100
+SMALL_STEPS = 200
+EVALUATIONS = 10  # within the target's steps
 QUICK_STEPS = 50
 BATCH = 16  # codelm's default
 POLL_S = 0.5  # reading the logs more often would take CPU time from the workers
@@ -125,7 +126,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--target-steps", type=int, help=f"default: {TARGET_STEPS}, or {QUICK_STEPS} with --quick")
     group.add_argument("--small-steps", type=int, help="--target-steps for the case small")
     group.add_argument("--schedule-factor", type=float, help=f"schedule / target steps (default: {SCHEDULE_FACTOR})")
-    group.add_argument("--eval-every", type=int, help=f"default: {EVAL_EVERY}")
+    group.add_argument("--eval-every", type=int, help=f"default: the target's steps / {EVALUATIONS}")
     group.add_argument("--tune", action="store_true", help="print whole loss curves and bytes, on an unlimited link")
 
 
@@ -250,7 +251,7 @@ class Trial:
             if round_trip < 2 * case.latency_s:
                 raise SystemExit(f"A round trip took only {round_trip:.4f} s, so packets bypass the relay.")
             launch = start(self._command(side, steps), members, folder)
-            poll_s = POLL_S if steps >= EVAL_EVERY else 0.02  # short runs need precise byte counts
+            poll_s = POLL_S if steps >= 100 else 0.02  # short runs need precise byte counts
             timed = follow(side, members, launch, folder, steps, target, poll_s)
             if timed.failed:
                 raise SystemExit(f"{side} on {case.world} hosts failed: {timed.failed}")
@@ -309,7 +310,6 @@ def compare_with_allreduce(result: Result, one_host: Result, allreduce: Result, 
         "payload_ratio": allreduce.payload_per_step / result.payload_per_step,
         "kernel_ratio": allreduce.bytes_per_step / result.bytes_per_step if result.sent else math.nan,
         "kernel_ratio_with_startup": allreduce_total / (result.sent_before + result.sent),
-        "loss_gap": result.losses[steps] / one_host.losses[steps] - 1,
     }
 
 
@@ -327,16 +327,19 @@ def race(trials: Sequence[Trial], sides: Sequence[str], steps: int, schedule: in
             f"  seed {trial.seed}: target {target:.4f}, {1e3 * one_host.mean_step_s:.1f} ms per step and compute share {one_host.compute_share:.1%} on one host"
         )
         for side in rotated(sides, trial.seed):
-            serves_both = side in comparisons and schedule == steps
-            result = trial.on_hosts(side, schedule, -math.inf if serves_both else target)
+            has_equal_schedule = side in comparisons and schedule == steps
+            result = trial.on_hosts(side, schedule, -math.inf if has_equal_schedule else target)
             finishes[side].append(Finish.of(result, target))
             say(f"    {side}: {finishes[side][-1]}, {describe(result)}")
             if side not in comparisons:
                 continue
-            if not serves_both:
+            if not has_equal_schedule and trial.case == CASES["two"]:
                 result = trial.on_hosts(side, steps)
+                has_equal_schedule = True
                 say(f"    {side}, schedule of {steps} steps: {describe(result)}")
-            comparisons[side].append(compare_with_allreduce(result, one_host, allreduce, steps))
+            comparisons[side].append(compare_with_allreduce(result, one_host, allreduce, max(result.losses)))
+            if has_equal_schedule:
+                comparisons[side][-1]["loss_gap"] = result.losses[steps] / target - 1
 
     means = {side: Finish.average(finishes[side]) for side in sides}
     peers = [means[side] for side in sides if side not in comparisons]
@@ -365,10 +368,10 @@ def report(args: argparse.Namespace, kept: Callable[..., Any], say: Say) -> dict
             case = case._replace(rate=None, latency_s=0.0)
         steps = args.target_steps or (QUICK_STEPS if args.quick else TARGET_STEPS)
         if name == "small":
-            steps = args.small_steps or steps
+            steps = args.small_steps or min(steps, SMALL_STEPS)
         schedule = round(steps * (args.schedule_factor or SCHEDULE_FACTOR))
         seeds = args.seeds or (case.seeds[:1] if args.quick else case.seeds)
-        trials = [Trial(case, seed, args.eval_every or EVAL_EVERY, kept) for seed in seeds]
+        trials = [Trial(case, seed, args.eval_every or max(1, steps // EVALUATIONS), kept) for seed in seeds]
         sides = args.contenders or case.contenders
         say(
             f"streaming, {name}: size={case.size}, {case.world} hosts at {case.rate or 'full speed'}, "

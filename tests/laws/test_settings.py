@@ -333,6 +333,9 @@ OPTION_CASES = [
     case("localsgd", "start=3", both(grows(bytes_sent), new_parameters)),
     case("localsgd", "island=2", both(grows(bytes_sent), new_parameters), workers=4),
     case("localsgd", "compress=topk:0.1", compresses),
+    case("localsgd", "fragments=2", new_parameters),
+    case("localsgd", "delay_steps=1", new_parameters),
+    case("localsgd", "alpha=0.25", new_parameters, "delay_steps=1"),
 
     *step_cases("sharded"),
     case("sharded", "replicas=2", shrinks(bytes_sent)),

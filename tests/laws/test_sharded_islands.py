@@ -161,7 +161,7 @@ class Interrupted(Watched):
     ("pattern", "stopped_at"),
     [
         (replace(BLOCKING, compress="powersgd:2"), 8),
-        (replace(STREAMING, compress="topk:0.2:int2", alpha="progress"), 11),
+        (replace(STREAMING, compress="topk:0.2:int2"), 11),
     ],
 )
 def test_recovery_from_a_snapshot_and_a_resume_after_a_stop_are_bit_exact(tmp_path, pattern, stopped_at):

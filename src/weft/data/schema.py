@@ -58,7 +58,7 @@ class Column:
     def converter(self, decimal: str) -> Callable[[Any], Any]:
         """Return a function that converts one cell, or raises ValueError with the rest of a sentence about the cell."""
         indices = {category: index for index, category in enumerate(self.categories)}
-        missing = {*(self.missing or ())}
+        missing = set(map(str, self.missing or ()))
         is_numeric = self.type in ("float", "int")
         missing_numbers = {float(text) for text in missing if is_numeric and NUMBER.fullmatch(text)}
 

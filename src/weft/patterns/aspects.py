@@ -386,6 +386,15 @@ class OptionResolver(Aspect[P_co]):
         return {}
 
     @property
+    def needs_speed(self) -> bool:
+        """Whether the link and a step have to be timed for ``options_for_speed``."""
+        return False
+
+    def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
+        """Return options that suit ``facts.speed`` and ``facts.step_s``, and the reason. The run records them."""
+        return {}, ""
+
+    @property
     def needs_lr_drop(self) -> bool:
         """Whether the preflight has to find the step at which the learning rate drops."""
         return False

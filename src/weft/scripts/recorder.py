@@ -41,6 +41,7 @@ class Recorder:
 
     def __init__(self, process: Process, folder: RunFolder, config: Config, rendezvous: Rendezvous) -> None:
         self.folder, self.config, self.rank, self.step = folder, config, rendezvous.rank, 0
+        self.rendezvous = rendezvous
         rendezvous.step = lambda: self.step
         #: True if the folder has checkpoints that the script has not loaded.
         self.holds_earlier = self.rank == 0 and bool(checkpoint.list_checkpoints(folder.checkpoints))

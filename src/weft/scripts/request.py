@@ -30,7 +30,7 @@ PATTERN, RUN_DIR = "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
 #: The patterns that support scripts, with their supported options.
 SUPPORTED_OPTIONS = {
     "allreduce": ("compress", "overlap"),
-    "localsgd": ("every", "outer", "compress"),
+    "localsgd": ("every", "outer", "compress", "fragments", "delay_steps", "alpha"),
     "gossip": ("graph", "combine", "rule", "every", "outer", "compress", "pull", "drop"),
     "sharded": ("reshard",),
 }
@@ -114,7 +114,7 @@ def check_options(pattern: Pattern) -> None:
                 f"{name}={value} needs Weft's own training loop, so a script cannot use it. In a script, "
                 f"{pattern.name} supports only {', '.join(possible)}. To use {name}, {WRITE_A_TASK}."
             )
-        if (name, value) in (("compress", AUTO), ("rule", "adpsgd")):
+        if (name, value) in (("compress", AUTO), ("every", AUTO), ("rule", "adpsgd")):
             raise Incompatible(
                 f"{name}={value} is not supported in a script, because Weft would have to compute the loss itself "
                 f"with Task.loss. Choose another value (see `weft patterns {pattern.name}`), or {WRITE_A_TASK}."

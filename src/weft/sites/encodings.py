@@ -142,7 +142,8 @@ def _is_numbering(values: Collection[Any]) -> bool:
     """Return True for several consecutive integers from about 0. A vocabulary may reserve the first few."""
     if not all(isinstance(value, Integral) for value in values):
         return False
-    return min(values) <= 4 and len({*values}) == max(values) - min(values) + 1 > 1
+    numbers = set(map(int, values))
+    return min(numbers) <= 4 and len(numbers) == max(numbers) - min(numbers) + 1 > 1
 
 
 def key_digests(digests: Digests, identity: Identity, others: Iterable[Party], run: str) -> dict[str, Digests]:

@@ -312,6 +312,8 @@ def test_other_loops_are_equal_too(tmp_path: Path, pattern: str) -> None:
         pytest.param("localsgd every=3", 2, 5, marks=pytest.mark.smoke),
         ("localsgd every=3", 3, 7),
         ("localsgd every=3", 7, 7),
+        ("localsgd every=3 delay_steps=1 alpha=0", 3, 7),
+        ("localsgd every=3 delay_steps=1 alpha=0", 4, 5),
         ("gossip every=3 graph=complete", 3, 5),
     ],
 )
@@ -320,12 +322,18 @@ def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, las
 
     def by_hand() -> Any:
         models = [model := Net(), copy.deepcopy(model)]
+        means = {}
         optimizers = [torch.optim.AdamW(each.parameters(), 0.02) for each in models]
         for number, (x, y) in enumerate(itertools.islice(DataLoader(examples(28), batch_size=4), last), 1):
             for rank in range(1 if number == skipped else 2):
                 step(models[rank], optimizers[rank], x.chunk(2)[rank], y.chunk(2)[rank])
-            for p, q in zip(*(each.parameters() for each in models)) if number in (3, 6, last) else ():
-                p.data.copy_(q.data.lerp_(p.data, 0.5))
+            for p, q in zip(*(each.parameters() for each in models)):
+                if number in (3, 6):
+                    means[p] = (p + q) / 2
+                if number - ("delay_steps" in pattern) in (3, 6):
+                    p.data.copy_(q.data.copy_(means[p].data))
+                if number == last:
+                    p.data.copy_(q.data.lerp_(p.data, 0.5))
         return model.state_dict()
 
     def script() -> Any:
@@ -343,7 +351,13 @@ def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, las
 
 
 @pytest.mark.parametrize(
-    "pattern", ["localsgd every=2 outer=diloco", "gossip every=2 outer=diloco", "localsgd every=2 compress=sign"]
+    "pattern",
+    [
+        "localsgd every=2 outer=diloco",
+        "gossip every=2 outer=diloco",
+        "localsgd every=2 compress=sign",
+        "localsgd every=2 delay_steps=1",
+    ],
 )
 def test_weights_loaded_after_prepare_train_like_weights_loaded_before(tmp_path: Path, pattern: str) -> None:
     def script(loads_late: bool) -> Any:
@@ -399,6 +413,7 @@ def saving(kind: str, crashes_at: int = 0, noisy: bool = True) -> Any:
         ("allreduce", "stream"),
         ("sharded", ""),
         pytest.param("localsgd every=3 outer=diloco compress=int8", "", marks=pytest.mark.ci),
+        ("localsgd every=3 fragments=2 delay_steps=2 outer=diloco compress=int8", ""),
         ("gossip every=3 compress=int8", ""),
         ("gossip rule=tracking", ""),
     ],

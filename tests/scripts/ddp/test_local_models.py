@@ -19,8 +19,11 @@ pytestmark = pytest.mark.multiprocess
 WORKERS = 3
 
 
-def local_sgd(rounds, skips=(), outer=None, halves=()):
-    """Average after the steps in ``rounds``. ``skips`` holds (step, rank), and the weights are halved at ``halves``."""
+def local_sgd(rounds, skips=(), outer=None, halves=(), late=()):
+    """Average after the steps in ``rounds``. ``skips`` holds (step, rank), and the weights are halved at ``halves``.
+
+    The steps in ``late`` are overwritten by the result of the round before them.
+    """
     torch.manual_seed(0)
     shapes = {"a": (3, 40), "b": (40, 2), "c": (3, 2)}
     shared = nn.ModuleDict({name: nn.Linear(*shape, dtype=torch.float64) for name, shape in shapes.items()})
@@ -38,6 +41,7 @@ def local_sgd(rounds, skips=(), outer=None, halves=()):
             for p, *copies in zip(shared.parameters(), *(net.parameters() for net in nets)):
                 p.grad = (p - sum(copies) / WORKERS).detach()
             server.step()
+        if step in (*rounds, *late) and step + 1 not in late:
             for net in nets:
                 net.load_state_dict({name: x / (1 + (step in halves)) for name, x in shared.state_dict().items()})
             shared.load_state_dict(nets[0].state_dict())
@@ -91,6 +95,7 @@ CASES = {
         {"wrap": "DDP(torch.compile(net, backend='eager'))", "result": "dict(net.eval().named_parameters())"},
         {"rounds": (3, 6, 7)},
     ),
+    "a delayed round": ({}, {"rounds": (3, 6), "late": (4, 7)}),
     "diloco": ({}, {"rounds": (3, 6, 7), "outer": DILOCO}),
     "diloco after a load": (
         {"after": "if step == 4: net.load_state_dict({n: x / 2 for n, x in net.state_dict().items()})"},
@@ -110,6 +115,8 @@ def float64():
 def test_local_sgd_equals_the_plain_loop(tmp_path, case):
     lines, reference = CASES[case]
     pattern = "localsgd every=3" + " outer=diloco" * ("outer" in reference)
+    if "late" in reference:
+        pattern += " delay_steps=1 alpha=0"
     found = on_workers(from_source(source(**lines)), tmp_path, WORKERS, pattern)
     assert max(distance(each, local_sgd(**reference)) for each in found if each is not None) < 1e-12
     assert warnings_in(tmp_path) == []

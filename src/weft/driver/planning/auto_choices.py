@@ -113,7 +113,7 @@ def measure(
 class Resolved:
     """A run's config, facts and pattern after its "auto" settings were resolved.
 
-    ``choice`` describes the chosen compression codec for the plan, and is empty if none had to be chosen.
+    ``choices`` describes the options that were chosen, for the plan.
     ``new_measurements`` are written to the event log.
     """
 
@@ -121,7 +121,7 @@ class Resolved:
     facts: Facts
     pattern: Pattern
     speed: LinkSpeed | None
-    choice: str = ""
+    choices: dict[str, str] = dataclasses.field(default_factory=dict)
     new_measurements: dict[str, Any] | None = None
     is_new: bool = False  # the pipeline schedule was chosen now rather than restored
     tried_s: float = 0.0  # step time measured in a trial, or 0 if there was none
@@ -157,12 +157,14 @@ def resolve(
         saved = replace(saved, pipeline=None, neighbours={})  # the neighbors were those of another layout
         return _apply_measured(config, facts, link, saved, "as recorded")
     auto_codec = config.pattern_options.get("compress") == AUTO or saved.compress != ""
+    auto_codec &= not pattern.resolver.needs_speed  # it chooses the codec together with its other options
     kept_codec = saved.compress if saved.compress != NONE else ""
     why_kept = "chosen when the run started, and kept together with its state"
 
     # Skip the measurement if nothing depends on it. Within one host, the default estimate is good enough.
     speed_matters = (
         auto_codec
+        or pattern.resolver.needs_speed
         or (len(link.hosts) > 1 and config.collective == AUTO)  # to choose the all-reduce algorithm
         or (pattern.capabilities.splits_model and facts.between_hosts)  # to predict the step time
         or saved.bytes_per_s > 0
@@ -195,7 +197,10 @@ def resolve(
         pairs=sorted(pairs),
         hosts=[len(ranks) for ranks in link.hosts],
     )
-    results = measure(request, link, session, observer, lambda _: None, pair_transport)
+    timed_link = link
+    if pattern.resolver.needs_speed and link.transport == "gloo":  # it has more latency than the background link
+        timed_link = dataclasses.replace(link, transport=pair_transport)
+    results = measure(request, timed_link, session, observer, lambda _: None, pair_transport)
     speed = results.among(leader_pairs)
 
     # Choose the codec, and record everything for a later resume.
@@ -251,16 +256,22 @@ def _apply_measured(
 
     ``measured`` is None if nothing had to be measured.
     """
-    choice = ""
+    choices = {}
     if measured and measured.compress:
         config = with_compress(config, measured.compress)
         origin = f"auto, {how}" if how else "auto"
-        choice = f"{measured.compress} ({origin}: {measured.why})"
+        choices["compress"] = f"{measured.compress} ({origin}: {measured.why})"
     pattern = registry.build(config.pattern, config.pattern_options)
     speed = None
     if measured and measured.bytes_per_s:
         speed = LinkSpeed(measured.latency_s, measured.bytes_per_s)
     facts = replace(facts, speed=speed)
+    if pattern.resolver.needs_speed:
+        options, why = pattern.resolver.options_for_speed(facts, config)
+        config = replace(config, pattern_options=config.pattern_options | options)
+        pattern = registry.build(config.pattern, config.pattern_options)
+        choices = {name: str(value) for name, value in options.items()}
+        choices[next(iter(choices))] += f" (auto: {why})"
 
     # Choose the pipeline schedule, or restore the saved one.
     new_measurements = None
@@ -277,7 +288,7 @@ def _apply_measured(
         facts=facts,
         pattern=pattern,
         speed=speed,
-        choice=choice,
+        choices=choices,
         new_measurements=new_measurements,
         is_new=new_measurements is not None,
     )

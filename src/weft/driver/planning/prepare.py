@@ -208,8 +208,7 @@ def choose(
         else:
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
             shortage = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session)
-    if resolved.choice:
-        descriptions = {"compress": resolved.choice} | descriptions
+    descriptions = resolved.choices | descriptions
     return Choices(
         resolved=resolved,
         transport=transport,

@@ -91,6 +91,6 @@ class LocalSGDCosts(CostModel["LocalSGD"]):
             result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
         if pattern.start and workers > 1:
             result["gradients"] += trained  # flat buffers for the global all-reduce, in addition to the island's
-        if pattern.is_streaming:  # during an evaluation or a save, and with alpha=progress during a round
-            result["local model"] = trained * (2 if pattern.merge_weight is None else 1)
+        if pattern.is_streaming:  # during an evaluation or a save
+            result["local model"] = trained
         return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # anchor, delta, momentum

@@ -14,7 +14,7 @@ Traffic drops by a factor of H. Each worker keeps and checkpoints the state of i
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
@@ -35,6 +35,7 @@ from weft.patterns.aspects import (
 )
 from weft.patterns.base import CommGroup, Pattern, Role
 from weft.patterns.facts import Facts
+from weft.patterns.local_sgd.auto import choose_options
 from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
 from weft.patterns.model_parallel.device_mesh import DATA
 from weft.patterns.model_parallel.sharded import Sharded
@@ -57,7 +58,7 @@ class LocalSGD(Pattern):
 
     Args:
         every: Number of steps between averaging rounds, or ``"epoch"``. With ``"auto"``, Weft measures the link and
-            also chooses those of ``outer``, ``compress`` and the last three options that have their default values.
+            also chooses those of ``outer``, ``compress``, ``fragments`` and ``delay_steps`` that have their defaults.
         outer: Outer optimizer, which is applied to the mean parameter delta. The default is plain averaging.
         start: Number of initial steps that all-reduce gradients (post-local SGD). With ``"lr_drop"``, they last until
             the learning rate falls to half of its peak.
@@ -66,8 +67,7 @@ class LocalSGD(Pattern):
         within: The pattern within an island, ``AllReduce`` or ``Sharded``, with options such as ``clip_norm``.
         fragments: Number of parts of the model that are averaged in turn, each once per period.
         delay_steps: Number of steps after which a round's result is applied. Training continues meanwhile.
-        alpha: Weight of a worker's own parameters when a delayed result is applied. With ``"progress"``, the worker
-            adds its steps during the delay to the result instead.
+        alpha: Weight of a worker's own parameters when a delayed result is applied.
 
     Raises:
         ConfigError: If an option is invalid or not supported with local SGD.
@@ -117,11 +117,7 @@ class LocalSGD(Pattern):
     )
     fragments: int = option_field(1, "Number of parts of the model that are averaged in turn, each once per period.")
     delay_steps: int = option_field(0, "Apply a round's result this many steps later, and keep training meanwhile.")
-    alpha: float | Literal["progress"] = option_field(
-        0.5,
-        "Weight of a worker's own parameters when a delayed result is applied. progress adds the worker's steps during "
-        "the delay to the result instead.",
-    )
+    alpha: float = option_field(0.5, "Weight of a worker's own parameters when a delayed result is applied.")
 
     def __post_init__(self) -> None:
         if self.compress not in (NONE, AUTO):
@@ -150,8 +146,8 @@ class LocalSGD(Pattern):
             value = getattr(self, name)
             if isinstance(value, int) and value < least:
                 raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
-        if self.alpha != "progress" and not (isinstance(self.alpha, int | float) and 0 <= self.alpha < 1):
-            raise ConfigError(f"alpha={self.alpha} is invalid. Use a number of at least 0 and below 1, or progress.")
+        if not 0 <= self.alpha < 1:
+            raise ConfigError(f"alpha={self.alpha} is invalid. Use a number of at least 0 and below 1.")
         if self.every == "auto":
             return
         if self.alpha != LocalSGD.alpha and not self.delay_steps:
@@ -192,18 +188,6 @@ class LocalSGD(Pattern):
     @property
     def is_streaming(self) -> bool:
         return self.fragments > 1 or self.delay_steps > 0
-
-    @property
-    def merge_weight(self) -> float | None:
-        """The value of alpha that applies, or None for "progress"."""
-        if not self.delay_steps:
-            return 0.0
-        return None if self.alpha == "progress" else self.alpha
-
-    @property
-    def offsets(self) -> list[int]:
-        """The step of each period after which each fragment is sent."""
-        return [(p + 1) * int(self.every) // self.fragments for p in range(self.fragments)]
 
     def fragment_names(self, facts: Facts) -> list[list[str]]:
         """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""
@@ -444,7 +428,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
             states.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
         layout = f"{pattern.compress}, {islands} of {pattern.island}, {pattern.within.name}"
         if pattern.is_streaming:
-            schedule = (pattern.every, pattern.start, pattern.fragments, pattern.delay_steps, pattern.merge_weight)
+            schedule = (pattern.every, pattern.start, pattern.fragments, pattern.delay_steps)
             note = "the workers' steps since each fragment's last round, and any error feedback, are dropped"
             states.append(ExtraState(LOCAL, f"{schedule}, {layout}", note))
         elif pattern.is_sharded:
@@ -464,8 +448,22 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
     def needs_lr_drop(self) -> bool:
         return self.pattern.start == "lr_drop"
 
+    @property
+    def needs_speed(self) -> bool:
+        return self.pattern.every == "auto"
+
+    def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
+        pattern = self.pattern
+        given = {name: getattr(pattern, name) for name in config.pattern_options}
+        if len(given) == len(fields(pattern)):  # an instance lists all options, also those that were not passed
+            given = {name: value for name, value in given.items() if value != getattr(LocalSGD, name)}
+        given = {name: value for name, value in given.items() if value != AUTO}
+        steps = config.total_steps(facts.train_examples) - pattern.local_start_step(facts)
+        part, workers = pattern.averaged_part(facts, config.workers)
+        return choose_options(given, part, steps, workers, facts.speed)
+
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
-        if self.pattern.is_streaming:
+        if self.pattern.is_streaming or self.needs_speed:
             return {}
         total = config.total_steps(facts.train_examples)
         return (

@@ -114,6 +114,10 @@ class PeriodicAveraging(PeriodicExchange):
     def is_due(self, step: int) -> bool:
         return self.local_steps + 1 == self.every
 
+    @property
+    def is_averaged(self) -> bool:
+        return not self.local_steps
+
     def average(self) -> None:
         if self.local_steps:
             self.sync()

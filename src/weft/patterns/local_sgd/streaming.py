@@ -43,12 +43,13 @@ class StreamingAveraging(PeriodicAveraging):
         self.pattern = pattern
         super().__init__(replica, pattern)
         self.period = int(pattern.every)
-        self.offsets = pattern.offsets
+        self.offsets = [(p + 1) * self.period // pattern.fragments % self.period for p in range(pattern.fragments)]
+        self.alpha = pattern.alpha if pattern.delay_steps else 0.0
+        self.has_late_buffers = False
         replica.background_groups = [ROUNDS]
         self.thread = ThreadPoolExecutor(1, SECOND_THREAD)
         self.transfers: dict[int, Future[float]] = {}  # by fragment
         self.in_flight: dict[int, int] = {}  # the step at which each sent fragment is applied
-        self.sent: dict[str, Tensor] = {}  # their parameters when they were sent, with alpha="progress"
         self.local_model: Mapping[str, Tensor] | None = None  # this worker's values, while the model has the anchors
 
     def _make_fragments(self, compress: str) -> list[Fragment]:
@@ -59,25 +60,29 @@ class StreamingAveraging(PeriodicAveraging):
             for p, names in enumerate(self.pattern.fragment_names(replica.ctx.facts))
         ]
 
+    def is_due(self, step: int) -> bool:
+        return (step - self.start) % self.period in self.offsets
+
     @torch.no_grad()
     def _after_local_step(self, step: int) -> None:
         if step == self.replica.ctx.total_steps:
             self.sync()
             return
         for p, offset in enumerate(self.offsets):
-            if (step - self.start - offset) % self.period == 0:
+            if (step - self.start) % self.period == offset:
                 self._send(p, step)
             if self.in_flight.get(p) == step:
-                self._apply(p, self.pattern.merge_weight)
+                self._apply(p, self.alpha)
 
     def _send(self, p: int, step: int) -> None:
         replica = self.replica
         fragment = self.fragments[p]
+        if self.has_late_buffers:
+            self.has_late_buffers = False
+            sync_late_buffers(replica, self.link)
         if fragment is self.fragments[-1] and replica.running:
             self._average_buffers()
         fragment.stage(self._request_flags(), len(replica.late_buffers))
-        if self.pattern.merge_weight is None:
-            self.sent |= {name: param.clone() for name, param in fragment.params.items()}
         self.in_flight[p] = step + self.pattern.delay_steps
         if replica.ctx.config.cluster == "inprocess":  # its workers take turns, so a second thread cannot communicate
             fragment.all_reduce(step)
@@ -103,23 +108,17 @@ class StreamingAveraging(PeriodicAveraging):
         self.replica.report.exchange_s += blocked_s
         self.replica.report.hidden_s += max(0.0, transfer_s - blocked_s)
 
-    def _apply(self, p: int, alpha: float | None) -> None:
+    def _apply(self, p: int, alpha: float) -> None:
         """Take the outer step, and merge its result into this worker's model."""
         self._wait(p)
         del self.in_flight[p]
         fragment = self.fragments[p]
         fragment.step(self.optimizer)
         for name, param in fragment.params.items():
-            sent = self.sent.pop(name, None)
-            if alpha is None:
-                assert sent is not None
-                param.sub_(sent).add_(fragment.anchor.views[name])
-            else:
-                param.lerp_(fragment.anchor.views[name], 1 - alpha)
+            param.lerp_(fragment.anchor.views[name], 1 - alpha)
         _, flags, late_buffers = fragment.rows.T.tolist()
         self.agree(flags)
-        if any(late_buffers):
-            sync_late_buffers(self.replica, self.link)
+        self.has_late_buffers |= any(late_buffers)
 
     def _average_buffers(self) -> None:
         if self.running.count != len(self.replica.running):
@@ -131,7 +130,7 @@ class StreamingAveraging(PeriodicAveraging):
         """Complete the rounds in flight, and then average all fragments without a delay."""
         self.before_step()
         for p in list(self.in_flight):
-            self._apply(p, self.pattern.merge_weight)
+            self._apply(p, self.alpha)
         for p, fragment in enumerate(self.fragments):
             if fragment.global_examples:
                 self._send(p, self.replica.step)
@@ -139,6 +138,8 @@ class StreamingAveraging(PeriodicAveraging):
             self._apply(p, 0.0)
         for fragment in self.fragments:
             fragment.anchor.copy_to(fragment.params)
+        if self.has_late_buffers:
+            sync_late_buffers(self.replica, self.link)
         self._average_buffers()
         self.local_steps = 0
 
@@ -188,9 +189,8 @@ class StreamingAveraging(PeriodicAveraging):
         local = {
             "model": self.local_model,
             "running": list(self.replica.running),
-            "late": list(self.replica.late_buffers),
+            "late": [self.replica.late_buffers, self.has_late_buffers],
             "steps": self.local_steps,
-            "sent": self.sent,
             "fragments": fragments,
         }
         return self.replica.own_state() | {LOCAL: local}
@@ -201,10 +201,9 @@ class StreamingAveraging(PeriodicAveraging):
         if local is None:
             return
         add_running_buffers(replica, local["running"])
-        replica.late_buffers = local["late"]
+        replica.late_buffers, self.has_late_buffers = local["late"]
         self.local_model = local["model"]
         self.local_steps = local["steps"]
-        self.sent = {name: tensor.to(replica.ctx.device) for name, tensor in local["sent"].items()}
         for p, (fragment, state) in enumerate(zip(self.fragments, local["fragments"], strict=True)):
             fragment.weight, fragment.global_examples = state["counts"]
             if isinstance(fragment.delta, CompressedBuffers):

@@ -351,7 +351,7 @@ def collect_facts(
         )
     if unsettled:
         raise Incompatible(unsettled)
-    if pattern.capabilities.splits_model or getattr(pattern, "compress", None) == AUTO:
+    if pattern.capabilities.splits_model or pattern.resolver.needs_speed or getattr(pattern, "compress", None) == AUTO:
         seconds = step_seconds(task, model, batch, stepper, local_batch / microbatch)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
     if data.first is None:  # the time to read a stream cannot be measured here

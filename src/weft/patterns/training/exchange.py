@@ -163,10 +163,15 @@ class PeriodicExchange(Exchange):
     """An exchange that averages parameters every few steps, with the extra operations that user scripts need."""
 
     every: int | Literal["epoch"]
-    #: Each round leaves all workers with the same model, and all measure their progress from it.
+    #: All workers take part in each round, and measure their progress from its result.
     is_global: bool
     #: The name of the rule if it runs before the optimizer's step, which requires a single optimizer.
     rule_before_step = ""
+
+    @property
+    def is_averaged(self) -> bool:
+        """Whether all workers are known to have the same model."""
+        return False
 
     @abstractmethod
     def is_due(self, step: int) -> bool:

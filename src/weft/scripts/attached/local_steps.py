@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
-from weft.comm.link import all_gather_object
+from weft.comm.link import WORLD, all_gather_object
 from weft.errors import Incompatible
 from weft.patterns.context import Resume
 from weft.patterns.gossip.mixing import Mixing
@@ -21,6 +21,7 @@ from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.training.collected_gradients import assign_gradients
 from weft.patterns.training.optimizers.outer_optimizer import Outer
+from weft.patterns.training.traffic_meter import Meter
 from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call, Position
 from weft.scripts.attached.training import Training
@@ -37,12 +38,13 @@ class LocalTraining(Training):
         self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
         pattern = replica.ctx.pattern
         assert isinstance(pattern, LocalSGD | Gossip)
-        self.exchange = exchange = periodic_exchange(replica)
+        self.exchange = exchange = periodic_exchange(replica, self.recorder.rendezvous)
+        self._meter = Meter({WORLD: self.link, **replica.ctx.groups}, replica.background_groups)
         outer = exchange.outer if isinstance(exchange, Mixing) else exchange
         self.outer_optimizer = None if outer is None else outer.optimizer
         replica.step = self.lockstep.steps
         #: The exchange works on the change since its last round, so it has to know when weights are loaded.
-        self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE
+        self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE or bool(replica.background_groups)
         self._expected: float | None = None  # a checksum of the parameters, taken where a load is likely
         self._was_rebased = False
         self._untrained: list[float] = []  # checksums of the parameters before the first step
@@ -113,7 +115,8 @@ class LocalTraining(Training):
         if meets:
             self._before_exchange()
         self.exchange.after_step(self.replica.step)
-        if meets:
+        self._report.exchange_s += self.replica.report.exchange_s  # the wait for a round in the background
+        if meets and self.exchange.is_averaged:
             self._mark_equal()
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
@@ -184,9 +187,10 @@ class LocalTraining(Training):
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         self._before_exchange()
-        self.exchange.flush()
         if self.exchange.is_global:
+            self.exchange.average()
             self._mark_equal()
+        self.exchange.flush()
         return self.exchange.state(), self.exchange.own_state()
 
     def load_exchange(self, resume: Resume) -> None:
@@ -204,4 +208,5 @@ class LocalTraining(Training):
 
     def close(self) -> None:
         super().close()
+        self.exchange.close()
         self.weight.set(1.0, ())

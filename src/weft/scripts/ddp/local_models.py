@@ -73,7 +73,7 @@ class LocalModel(CommHook):
     """
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
-        self.exchange = periodic_exchange(self.replica)
+        self.exchange = periodic_exchange(self.replica, self.recorder.rendezvous)
         if self.exchange.rule_before_step or self.exchange.every == "epoch":
             option = f"rule={self.exchange.rule_before_step}" if self.exchange.rule_before_step else "every=epoch"
             raise Incompatible(
@@ -102,6 +102,10 @@ class LocalModel(CommHook):
                 "models. Pass the model's own parameters to a torch.optim optimizer, or use --pattern allreduce."
             )
 
+    def close(self) -> None:
+        self.exchange.close()
+        super().close()
+
     @property
     def differs(self) -> bool:
         return self.has_stepped or self.has_step or not self.is_averaged
@@ -116,8 +120,8 @@ class LocalModel(CommHook):
             replica.follow_buffers()
             exchange.gradients(replica.no_gradients())
             replica.step += 1
-            self.is_averaged = exchange.is_global and exchange.is_due(replica.step)
             exchange.after_step(replica.step)
+            self.is_averaged = exchange.is_averaged
         self.has_step = self.is_loaded = False
 
     def average(self) -> bool:

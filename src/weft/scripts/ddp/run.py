@@ -151,7 +151,7 @@ class DDPRun:
                     self.process.patches.before(dist.ProcessGroup, name, call)
         if self.coordinator is not None:
             self.coordinator.models = [each for each in self.hooks if isinstance(each, LocalModel)]
-        self.clock.watch([each.link for each in self.hooks], self.link)
+        self.clock.watch([each.replica.ctx for each in self.hooks], self.link)
 
     def release(self, ddp: DistributedDataParallel, why: str) -> None:
         """Give a wrapper back to torch, because the script does something that conflicts with Weft's hook."""
@@ -273,7 +273,7 @@ class DDPRun:
     def start_recovery(self) -> Recovery:
         if self.recovery is None:
             self.link = self.link or self.rendezvous.link(torch.device("cpu"))
-            self.clock.watch([each.link for each in self.hooks], self.link)
+            self.clock.watch([each.replica.ctx for each in self.hooks], self.link)
             self.recovery = Recovery(self.process, self.recorder, self._agree)
         return self.recovery
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link
-from weft.patterns.context import StepReport
+from weft.patterns.context import Context, StepReport
 from weft.patterns.training.traffic_meter import Meter
 
 
@@ -29,8 +29,10 @@ class StepClock:
         self.loading_s, self.batch = 0.0, 0
         self._began_s, self._is_between_steps, self._is_paused = time.perf_counter(), True, True
 
-    def watch(self, models: list[Link], barriers: Link | None) -> None:
-        self._models = Meter({str(number): link for number, link in enumerate(models)})
+    def watch(self, models: list[Context], barriers: Link | None) -> None:
+        links = {str(number): ctx.link for number, ctx in enumerate(models)}
+        background = {f"{name} {id(ctx)}": link for ctx in models for name, link in ctx.groups.items()}
+        self._models = Meter(links | background, aside=background)
         self._barriers = Meter({} if barriers is None else {"barriers": barriers})
 
     def pause(self) -> None:

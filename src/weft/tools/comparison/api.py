@@ -141,6 +141,8 @@ def compare(
     elif metrics:
         raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
     entries = parse_entries(DEFAULT_PATTERNS if of_script and is_default else patterns, workers)
+    if is_default and (network or hosts) and not of_script:
+        entries += parse_entries("localsgd:every=auto", workers)
     if max_slowdown is not None and len(entries) == 1:
         raise ConfigError(
             "max_slowdown has no effect with a single pattern. Add more patterns, or remove max_slowdown."

@@ -15,8 +15,8 @@ from weft.utils.fields import option_field
 class Outer:
     """The outer optimizer of local SGD, which runs SGD on the workers' mean parameter delta in each round.
 
-    On the command line, name a preset ("average", "slowmo" or "diloco") and override any of its fields: ``-o
-    outer=diloco -o outer.lr=0.5``.
+    On the command line, name a preset ("average", "slowmo", "diloco" or "streaming") and override any of its fields:
+    ``-o outer=diloco -o outer.lr=0.5``.
 
     Args:
         lr: The outer learning rate. 1 without momentum is plain averaging.
@@ -55,4 +55,5 @@ Outer.presets = {
     "average": Outer(),
     "slowmo": Outer(momentum=0.6),
     "diloco": Outer(lr=0.7, momentum=0.9, nesterov=True),
+    "streaming": Outer(lr=1.0, momentum=0.9, nesterov=True),
 }
