@@ -8,7 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from weft.codecs.base import CodecKeys
+from weft.codecs.factory import build_codec
 from weft.codecs.low_bit_topk import LowBitTopK
+from weft.codecs.spec import parse
 
 KEYS = CodecKeys(0, 0, 0)
 
@@ -48,3 +50,12 @@ def test_a_malformed_payload_is_rejected(spoil):
     x = torch.arange(100.0)
     with pytest.raises(ValueError, match="topk payload"):
         decoded(codec, spoil(codec.encode(x, KEYS)), x)
+
+
+@pytest.mark.parametrize("spec", ["topk:0.5:int2", "topk:0.5", "sign", "qsgd", "int8", "randomk:0.5", "blocks:0.5"])
+def test_bfloat16_is_compressed_like_float32(spec):
+    x = torch.randn(2048, generator=torch.Generator().manual_seed(0)).bfloat16()
+    codec = build_codec(parse(spec), [("weight", torch.Size([32, 64]))])
+    expected = decoded(codec, codec.encode(x.float(), KEYS), x.float())
+    found = decoded(codec, codec.encode_with_feedback(x, torch.zeros_like(x), KEYS), x)
+    assert (found - expected).norm() < 0.1 * expected.norm()

@@ -186,3 +186,9 @@ def test_a_kill_while_a_round_is_in_flight_ends_bit_equal(tmp_path, link, save_e
 def test_invalid_schedules_are_rejected(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         LocalSGD(**options)
+
+
+@pytest.mark.full
+def test_early_stopping_cannot_see_the_same_averages_twice(tmp_path):
+    with pytest.raises(ConfigError, match="plateau"):
+        run(tmp_path, Regression(), eval_every=2, stop_early="loss")

@@ -188,6 +188,10 @@ class GatheredCodec(Codec):
         """Add ``alpha`` times each decoded payload to ``out``. With ``clear``, overwrite ``out`` with their sum."""
 
 
+def suits_numpy(x: Tensor) -> bool:
+    return x.is_cpu and x.dtype != torch.bfloat16
+
+
 class Scratch:
     """A cache of named scratch buffers, which avoids allocating large tensors in every step."""
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import functools
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments, suits_numpy
 
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
 MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
@@ -339,15 +339,14 @@ class Sign(GatheredCodec):
 
 
 @functools.cache
-def _signs_of_bytes(dtype: torch.dtype) -> tuple[Tensor, np.ndarray[Any, Any]]:
+def _signs_of_bytes(dtype: torch.dtype) -> Tensor:
     bits = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1)
-    table = torch.from_numpy(1.0 - 2.0 * bits).to(dtype)
-    return table, table.numpy()
+    return torch.from_numpy(1.0 - 2.0 * bits).to(dtype)
 
 
 def pack_signs(x: Tensor, out: Tensor) -> None:
     """Pack the sign bits of ``x`` into ``out`` (ceil(numel / 8),), most significant bit first. 1 means negative."""
-    if x.is_cpu:
+    if suits_numpy(x):
         out.copy_(torch.from_numpy(np.packbits(np.signbit(x.numpy()))))
         return
     weights = torch.tensor([128, 64, 32, 16, 8, 4, 2, 1], dtype=torch.uint8, device=x.device)
@@ -357,11 +356,11 @@ def pack_signs(x: Tensor, out: Tensor) -> None:
 
 def unpack_signs(codes: Tensor, out: Tensor) -> None:
     """Fill ``out`` with +1 and -1 from the first ``len(out)`` bits of ``codes``."""
-    table, as_numpy = _signs_of_bytes(out.dtype)
+    table = _signs_of_bytes(out.dtype)
     whole = len(out) // 8
     head, tail = out[: 8 * whole], out[8 * whole :]
-    if out.is_cpu:  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
-        np.take(as_numpy, codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
+    if suits_numpy(out):  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
+        np.take(table.numpy(), codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
     else:
         torch.index_select(table.to(out.device), 0, codes[:whole].int(), out=head.view(-1, 8))
     if len(tail):

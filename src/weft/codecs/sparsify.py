@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Scratch
+from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Scratch, suits_numpy
 from weft.codecs.momentum import RunningMomentum
 from weft.codecs.spec import warmup_value
 
@@ -139,7 +139,7 @@ class TopK(Sparsifier, GatheredCodec):
     def _select(self, x: Tensor, plus: Tensor | None) -> tuple[Tensor, Tensor]:
         """Add ``plus`` to ``x``, and return the ascending indices and the values of the elements to send."""
         k = num_kept(self.ratio, len(x))
-        if x.is_cpu:
+        if suits_numpy(x):
             where, found = largest(x.numpy(), k, None if plus is None else plus.numpy(), self._above)
             return torch.from_numpy(where), torch.from_numpy(found)
         chosen = _largest_on_device(x if plus is None else x.add_(plus), k)

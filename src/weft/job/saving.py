@@ -68,7 +68,9 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     recovery = pattern.recovery
     copies = recovery.saved_copies(config.workers)
     nbytes = facts.param_bytes + sum(each.nbytes for each in facts.buffers)
-    nbytes += copies * facts.optimizer.state_bytes + (copies > 1) * copies * sum(facts.gradient_bytes.values())
+    nbytes += copies * facts.optimizer.state_bytes
+    if copies > 1:
+        nbytes += copies * recovery.local_tensors * sum(facts.gradient_bytes.values())
     host_bytes = snapshot_bytes(config, facts, pattern, nbytes)
     has_launcher = config.cluster != "inprocess"  # which outlives the workers
     room = min((facts.memory_left or math.inf) - used_bytes, facts.limits.snapshot_bytes or math.inf)

@@ -330,6 +330,11 @@ class Recovery(Aspect[P_co]):
         ``saved`` is the pattern that the run had before it was resumed, or None for a new run.
         """
 
+    @property
+    def local_tensors(self) -> int:
+        """The most model-sized tensors that each of several writers saves besides its optimizer's state."""
+        return 1
+
     def writer_for(self, rank: int) -> int:
         """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""
         return 0

@@ -140,7 +140,9 @@ def _step_facts(plan: Plan) -> Rows:
     if plan.step is None:
         return []
     parts = " + ".join(f"{what} {format_seconds(seconds)}" for what, seconds in plan.step.seconds.items() if seconds)
-    predicted = f"{format_seconds(plan.step.whole_s)} predicted: {parts} ({plan.step.link})"
+    predicted = f"{format_seconds(plan.step.whole_s)} predicted: {parts}"
+    if plan.step.link:
+        predicted += f" ({plan.step.link})"
     if plan.step.tried_s:
         measured = format_seconds(plan.step.tried_s)
         return [("step", Text.assemble((measured, "bold"), f" measured in a trial; {predicted}"))]

@@ -170,3 +170,12 @@ def test_ctrl_c_ends_all_and_leaves_nothing(tmp_path: Path) -> None:
     )
     _, alive = psutil.wait_procs(everyone, timeout=GONE_S)
     assert alive == []
+
+
+@pytest.mark.hosts
+@pytest.mark.multiprocess
+def test_a_comparison_on_a_network_includes_automatic_local_sgd(tmp_path, monkeypatch):
+    monkeypatch.setattr("weft.patterns.registry.PATTERNS", {"localsgd": weft.LocalSGD})
+    found = compared(tmp_path, "all", "20mbit")
+    assert found["localsgd:every=auto"].trials
+    assert any("Mbit/s, a fragment takes" in path.read_text() for path in tmp_path.rglob("plan.json"))

@@ -220,6 +220,12 @@ class LocalSGD(Pattern):
         self.num_islands(config.workers)
         within = self.sharded(config.workers) if self.is_sharded else self.within
         within.check(facts, config)
+        if self.is_streaming and (config.stop_early or facts.schedule_metric):
+            if 0 < config.eval_every * self.fragments < self.recovery.sync_period(facts, config):
+                raise Incompatible(
+                    f"--eval-every {config.eval_every} would validate the same averages several times, which early "
+                    f"stopping or the scheduler would take for a plateau. Use {self.every} or more, or omit the option."
+                )
         tensors = sum(p.trainable for p in facts.params)
         if self.fragments > tensors:
             raise ConfigError(
@@ -407,6 +413,10 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
         return 0 if shifts or (self.pattern.every == "epoch" and facts.train_examples is None) else period
+
+    @property
+    def local_tensors(self) -> int:
+        return 4 if self.pattern.is_streaming else 1  # the local model, its residual, a delta and the outer momentum
 
     def writer_for(self, rank: int) -> int:
         pattern = self.pattern

@@ -148,8 +148,6 @@ class StreamingAveraging(PeriodicAveraging):
         """Put the anchors into the model until the next step."""
         if self.local_model is not None or not self.local_steps:
             return
-        for p in self.in_flight:
-            self._wait(p)
         self.local_model = {name: tensor.clone() for name, tensor in self._tensors().items()}
         for fragment in self.fragments:
             fragment.anchor.copy_to(fragment.params)
@@ -179,6 +177,7 @@ class StreamingAveraging(PeriodicAveraging):
     def own_state(self) -> dict[str, Any]:
         fragments = []
         for p, fragment in enumerate(self.fragments):
+            self._wait(p)
             state: dict[str, Any] = {
                 "counts": [fragment.weight, fragment.global_examples],
                 "codec": [fragment.delta.state(), fragment.delta.own_state()],
