@@ -5,7 +5,8 @@ contenders get the same, longer schedule, and stop at the first evaluation that 
 with torchrun. In the case two, Weft also runs with the target's schedule, to compare its loss.
 
 Cases:
-    two: size=tiny on two hosts at 10 Mbit/s, with three seeds.
+    two: size=tiny on two hosts at 10 Mbit/s, with three seeds, against the fastest peer.
+    peers: The same with one seed, and two settings of each peer.
     latency: The same with 50 ms added in each direction, for Weft only.
     four: size=tiny on four hosts at 10 Mbit/s.
     small: size=small on two hosts at 100 Mbit/s, with a target of 200 steps.
@@ -64,11 +65,9 @@ BATCH = 16  # codelm's default
 POLL_S = 0.5  # reading the logs more often would take CPU time from the workers
 ALLREDUCE = "weft-allreduce"
 ALLREDUCE_STEPS = 12  # enough to count its bytes per step
-CONTENDERS = {
-    "weft": "weft every=auto",
-    "powersgd": "powersgd rank=4 fp16=true orthogonalization_epsilon=1e-6",
-    "torchft": "torchft sync_every=40 fragments=2 delay=15 alpha=0.5 lr=1.0 momentum=0.8",
-}
+TORCHFT = "torchft sync_every={} fragments=2 delay={} alpha=0.5 lr=1.0 momentum=0.9"
+WEFT = "weft every=auto"
+CONTENDERS = {"weft": WEFT, "powersgd": "powersgd rank=12", "torchft": TORCHFT.format(40, 10)}
 
 
 class Case(NamedTuple):
@@ -77,7 +76,7 @@ class Case(NamedTuple):
     size: str = "tiny"
     latency_s: float = 0.0  # in each direction
     seeds: tuple[int, ...] = (0,)
-    contenders: tuple[str, ...] = tuple(CONTENDERS.values())
+    contenders: tuple[str, ...] = (WEFT, CONTENDERS["torchft"])
 
     @property
     def setup(self) -> Setup:
@@ -86,9 +85,10 @@ class Case(NamedTuple):
 
 CASES = {
     "two": Case(seeds=(0, 1, 2)),
-    "latency": Case(latency_s=0.05, contenders=(CONTENDERS["weft"],)),
-    "four": Case(world=4),
-    "small": Case(rate="100mbit", size="small"),
+    "peers": Case(contenders=(*CONTENDERS.values(), TORCHFT.format(20, 9), "powersgd rank=4")),
+    "latency": Case(latency_s=0.05, contenders=(WEFT,)),
+    "four": Case(world=4, contenders=(WEFT, TORCHFT.format(20, 5))),
+    "small": Case(rate="100mbit", size="small", contenders=(WEFT, TORCHFT.format(6, 1), "powersgd rank=12")),
 }
 
 

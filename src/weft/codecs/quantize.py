@@ -126,6 +126,8 @@ class Int8(Blocks):
         largest = largest_magnitudes(chunk, buffer)
         torch.div(largest, 127, out=scales)
         torch.mul(chunk, (127 / largest).nan_to_num_(posinf=0.0)[:, None], out=buffer)
+        if buffer.element_size() == 2:  # the product can round up to 128, which would wrap around
+            buffer.clamp_(-127, 127)
         codes.view(torch.int8).view(buffer.shape).copy_(buffer.round_())
 
 
