@@ -41,7 +41,7 @@ def choose(mbit, latency_s=0.001, steps=1000, optimizer="AdamW", pattern="locals
         ({"mbit": 20, "latency_s": 10}, (20, 1, 6, "sign", "streaming", True)),
         ({"mbit": 2}, (20, 4, 5, "sign", "streaming", False)),
         ({"mbit": 1000, "optimizer": "SGD"}, (20, 2, 2, "none", "average", False)),
-        ({"mbit": 1000, "steps": 100}, (5, 2, 1, "none", "average", False)),
+        ({"mbit": 1000, "steps": 240}, (6, 2, 1, "none", "average", False)),
         ({"mbit": 2, "steps": 400, "fragments": 4}, (20, 4, 5, "sign", "average", False)),
         ({"mbit": 20, "compress": "none", "outer": "average"}, (20, 4, 6, "none", "average", True)),
         (

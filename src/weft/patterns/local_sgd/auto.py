@@ -14,7 +14,7 @@ from weft.patterns.training.compression_plan import CompressionPlan
 
 PERIOD = 20
 MIN_PERIOD = 5
-MOMENTUM_ROUNDS = 40  # outer momentum needs about this many rounds to pay off
+MIN_ROUNDS = 40  # outer momentum needs about this many full periods to pay off
 FRAGMENTS = (2, 4, 1)  # more take less bandwidth each, but each has the link's latency
 #: The codecs, least lossy first, each with the longest delay that is preferable to the next, as a part of the period.
 CODECS = {NONE: 0.1, "topk:0.5:int2": 0.3, "sign": 0.3}
@@ -33,7 +33,7 @@ def choose_options(
         speed: The speed of the link, or None on one host.
     """
     shortest = max(MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
-    every = max(shortest, min(PERIOD, steps // MOMENTUM_ROUNDS))
+    every = max(shortest, min(PERIOD, steps // MIN_ROUNDS))
     options: dict[str, Any] = {"every": every, "compress": NONE}
     why = "rounds on one host are too fast to be worth hiding"
     if speed is not None:
@@ -52,8 +52,10 @@ def choose_options(
     elif "alpha" in given:
         options["delay_steps"] = 1
 
-    # The merge after a delay halves each outer step, which a higher rate makes up for.
-    if facts.optimizer.name in ("Adam", "AdamW") and steps >= MOMENTUM_ROUNDS * options["every"]:
+    if steps < MIN_ROUNDS * max(every, PERIOD):
+        why += "; in a run this short, allreduce with --compress auto is likely to reach a lower loss"
+    elif facts.optimizer.name in ("Adam", "AdamW"):
+        # The merge after a delay halves each outer step, which the higher rate of "streaming" makes up for.
         is_delayed = (options | dict(given)).get("delay_steps")
         options["outer"] = "streaming" if is_delayed else "diloco"
     return {name: value for name, value in options.items() if name not in given}, why
