@@ -550,7 +550,7 @@ def test_what_is_told_without_torch_is_so(spec: str) -> None:
         ("topk", "is missing its ratio. Use topk:RATIO"),
         ("topk:2", "ratio='2' is invalid. Use a number above 0 and at most 1"),
         ("topk:x", "ratio='x' is invalid"),
-        ("topk:0.1:3", "values='3' is invalid. Use fp16 or full"),
+        ("topk:0.1:3", "values='3' is invalid. Use fp16, full, int4 or int2"),
         ("topk:0.1:full:3", "too many arguments"),
         ("powersgd:0", "rank='0' is invalid"),
         ("powersgd:1.5", "rank='1.5' is invalid"),

@@ -121,6 +121,7 @@ CELLS = st.sampled_from(["", "1", "042", '"1,5"', "1.000", "Total", "a", "b"]) |
 @given(cells=st.lists(CELLS, min_size=2, max_size=2), position=st.integers(0, 3))
 @example(cells=["1", r'"a\"b\"c"'], position=3)  # suggests backslash escapes
 @example(cells=["1", "a\r\r\r\r\r"], position=0)  # suggests classic Mac line endings
+@pytest.mark.full
 def test_adding_a_record_raises_or_leaves_the_others_unchanged(tmp_path_factory, cells, position):
     rows = ["1.250,042", r'992,"x\\y"', '3,"x\r\ny"']
     rows.insert(position, ",".join(cells))

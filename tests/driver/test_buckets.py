@@ -113,7 +113,7 @@ def test_a_run_that_is_killed_during_an_upload_continues_on_an_empty_machine(s3,
 
 
 @pytest.mark.hosts
-@pytest.mark.parametrize("pattern", ["allreduce", "sharded"])
+@pytest.mark.parametrize("pattern", [pytest.param("allreduce", marks=pytest.mark.soak), "sharded"])
 def test_a_run_survives_its_first_host(tmp_path, pattern):
     pytest.importorskip("moto")
     with ssh_hosts(tmp_path, 4) as (a, b, c, store), (tmp_path / "uploads").open("w") as log:

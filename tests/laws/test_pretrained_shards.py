@@ -71,7 +71,10 @@ def folder(tmp_path_factory):
     [
         pytest.param(weft.Mesh(sharded=2, tensor=2), [], id="mesh"),
         pytest.param(
-            weft.Pipeline(schedule="1f1b", microbatches=2), [kill(rank=1, step=2)], id="pipeline with a restart"
+            weft.Pipeline(schedule="1f1b", microbatches=2),
+            [kill(rank=1, step=2)],
+            id="pipeline with a restart",
+            marks=pytest.mark.soak,
         ),
     ],
 )

@@ -22,7 +22,11 @@ def test_epsilon_has_the_published_value():
 
 @pytest.mark.parametrize(
     ("epsilon", "rate", "steps"),
-    [(2.0, 0.25, 80), (8.0, 1.0, 20), pytest.param(0.2, 0.01, 2000, marks=pytest.mark.full)],
+    [
+        (2.0, 0.25, 80),
+        pytest.param(8.0, 1.0, 20, marks=pytest.mark.full),
+        pytest.param(0.2, 0.01, 2000, marks=pytest.mark.full),
+    ],
 )
 def test_calibration_spends_nearly_all_of_the_budget_and_no_more(epsilon, rate, steps):
     budget = Budget(epsilon, 1e-5)

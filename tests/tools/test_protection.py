@@ -57,6 +57,7 @@ def test_a_partly_private_study_is_rejected(tmp_path, space, arguments):
 
 
 @pytest.mark.multiprocess
+@pytest.mark.soak
 def test_a_private_study_recommends_a_private_command(tmp_path):
     pattern = weft.Federated(privacy="example", rounds=1)
     study = weft.tune("hospitals", {"privacy.clip": [0.5, 2]}, pattern=pattern, workers=1, study=tmp_path)

@@ -48,6 +48,7 @@ def test_without_a_metric_throughput_is_compared_within_the_budget():
 
 
 @pytest.mark.hosts
+@pytest.mark.soak
 def test_a_slow_network_adds_a_compressed_variant():
     found = weft.compare("train.py", args=["--width", "200000", "--lr", "1e-7"], network="50mbit", rounds=1)
     sent = {row.entry: row.trials[0].bytes_per_worker for row in found}
