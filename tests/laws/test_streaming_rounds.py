@@ -148,8 +148,9 @@ def test_a_resume_with_another_layout_names_what_it_drops(tmp_path, change):
 class Killed(Normalized):
     """Holds back the round of step 15, and kills a worker that has trained on meanwhile. This happens once."""
 
-    def __init__(self, marker: str):
+    def __init__(self, marker: str, kill_at: int):
         self.marker = marker
+        self.kill_at = kill_at
 
     def optimizer(self, params):
         all_reduce = Fragment.all_reduce
@@ -158,7 +159,7 @@ class Killed(Normalized):
         def hold_back(fragment, step):
             if step == 15 and fragment.link.rank == 1 and not os.path.exists(self.marker):
                 for _ in range(6000):
-                    if optimizer.state[params[0]]["step"] >= 17:
+                    if optimizer.state[params[0]]["step"] >= self.kill_at:
                         Path(self.marker).touch()
                         os.kill(os.getpid(), signal.SIGKILL)
                     threading.Event().wait(0.01)
@@ -173,7 +174,8 @@ class Killed(Normalized):
 def test_a_kill_while_a_round_is_in_flight_ends_bit_equal(tmp_path, link, save_every):
     pattern = replace(STREAMING, compress="topk:0.5:int2")
     marker = tmp_path / "killed"
-    found = run(tmp_path, Killed(str(marker)), pattern, cluster="local", link=link, save_every=save_every)
+    kill_at = 17 if save_every else 15  # a snapshot may come at any step, and would wait for the held-back round
+    found = run(tmp_path, Killed(str(marker), kill_at), pattern, cluster="local", link=link, save_every=save_every)
     assert marker.exists()
     assert any(event.kind == "restarted" for event in read_events(tmp_path / "run" / "events.jsonl"))
     assert distance(found, run(tmp_path / "whole", Normalized(), pattern)) == 0
