@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from weft.utils.run_record import RunRecord
+
 HASH_SEED = "PYTHONHASHSEED"
 DEFAULT_HASH_SEED = 0  # fixed, so that separately started processes agree and a warm process can serve any run
 MAX_HASH_SEED = 2**32 - 1
@@ -102,6 +104,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         samples: Fingerprints of some training examples, for detecting changed data.
         id: A random identifier, which a copy of the run shares.
         sources: The digests of the task's source files at the latest start or resume, by path.
+        record: What the run trains. It is empty for a run of an earlier version.
     """
 
     begun_by: Launch | None = None
@@ -111,3 +114,4 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     samples: list[Sample] = []
     id: str = ""
     sources: dict[str, str] = {}
+    record: RunRecord = RunRecord()
