@@ -67,6 +67,7 @@ class Context:
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
+    initial_weights: Mapping[str, Any] | None = None  # the state dict of --init-from, whose tensors are still on disk
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
     data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
     spans: Spans | None = None  # set if the run is traced
@@ -93,6 +94,7 @@ class Resume:
     world: int
     parts: Mapping[str, Mapping[str, Any]]  # by name; rank 0 writes the state common to all workers
     meta: Mapping[str, Any]
+    changed: frozenset[str] = frozenset()  # the hyperparameters that the user has changed since this checkpoint
 
 
 @dataclass(slots=True)
