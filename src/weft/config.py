@@ -71,6 +71,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     steps: int | None = None
     epochs: float | None = None
     batch: int = 0  # the global batch size; 0 uses the task's default
+    init_from: str = ""  # the run or checkpoint whose weights the model starts with
     seed: int = 0
     dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see patterns/preflight/dtypes.py)
     device: str = "auto"
@@ -92,6 +93,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     restarts: int | None = None
     skip_bad_steps: int = 0  # the most steps to skip because they are non-finite in their replay too
     skipped_steps: list[int] = []  # filled in by Weft
+    pinned_options: dict[str, Any] = {}  # the numeric task options that a restarted job keeps; filled in by Weft
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
     trace: bool = False  # record spans and write trace.json at the end
@@ -149,6 +151,7 @@ SETTING_NAMES = tuple(
         "faults",
         "measured",
         "skipped_steps",
+        "pinned_options",
         "grain_bytes",
         "gathers_bf16",
         "keys_examples",

@@ -104,6 +104,7 @@ run, explain = _training_command(_run), _training_command(_explain)
 @takes_settings(resuming=True)
 def resume(
     run_dir: RunArgument,
+    t: TaskSettings,
     o: PatternSettings,
     pattern: Annotated[
         str | None, typer.Option("--pattern", "-p", help="Switch to this pattern (see `weft patterns`).")
@@ -115,9 +116,9 @@ def resume(
     verbose: Verbose = False,
     **settings: Any,
 ) -> None:
-    """Resume a run from its latest intact checkpoint.
+    """Resume a run from its latest checkpoint, or extend a finished one.
 
-    The pattern and many settings can be changed. Settings that are not given keep their values.
+    The length, task options, the pattern and many settings can be changed. Those that are not given keep their values.
     """
     from weft import driver
     from weft.clusters import is_follower
@@ -129,6 +130,7 @@ def resume(
     with open_terminal(json_, cluster in (None, "auto", "torchrun") and is_follower("torchrun")) as terminal:
         result = driver.resume(
             run_dir,
+            task_options=parse_assignments(t, "task"),
             pattern=pattern,
             pattern_options=options,
             cluster=cluster,

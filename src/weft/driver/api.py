@@ -12,12 +12,14 @@ from weft.clusters.base import Cluster, Session
 from weft.clusters.interrupts import Interrupts
 from weft.codecs.selection import Probe
 from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, TaskRef
+from weft.driver.finished_runs import check_extension
 from weft.driver.launch import finished_result, lead_or_follow, resume_with, start, this_launch
 from weft.driver.launch_consistency import fingerprint
+from weft.driver.parent_run import find_parent
 from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
-from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout
+from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout, with_task_options
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import RunFolderError
 from weft.job.references import make_task_ref
@@ -46,6 +48,7 @@ def run(
     steps: int | None = None,
     epochs: float | None = None,
     batch: int | None = None,
+    init_from: str | Path = "",
     seed: int = 0,
     dtype: str = "auto",
     device: str = "auto",
@@ -99,6 +102,7 @@ def run(
         steps: The number of training steps. Pass ``steps`` or ``epochs``, or neither to use the task's default.
         epochs: The number of passes over the training set.
         batch: The global batch size, summed over all workers. Defaults to the task's.
+        init_from: A run, or one of its checkpoint folders, whose weights the model starts with.
         seed: The random seed.
         dtype: "float32", "float64", or "auto" to keep the task's dtypes.
         device: "auto", "cpu" or "cuda".
@@ -178,6 +182,9 @@ def resume(
     run_dir: str | Path,
     *,
     task: Task | None = None,
+    task_options: Mapping[str, Any] | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
     pattern: Pattern | str | None = None,
     pattern_options: Mapping[str, Any] | None = None,
     cluster: str | None = None,
@@ -216,13 +223,16 @@ def resume(
 ) -> RunResult:
     """Resume a run from its latest intact checkpoint. This is the Python equivalent of ``weft resume``.
 
-    With unchanged settings, training continues bit for bit. The worker count and the pattern may also change, and the
-    plan then lists any state that is dropped. Settings left at None keep their saved values. See ``weft.run`` for those
-    not described here.
+    With unchanged settings, training continues bit for bit. The length, the task's hyperparameters, the worker count
+    and the pattern may change, and the plan then says what follows from that. Settings left at None keep their saved
+    values. See ``weft.run`` for those not described here.
 
     Args:
         run_dir: The run's folder or URL.
         task: The task instance. Required if the run was started with an instance, because only task names are saved.
+        task_options: New values for options of a task that was given by name.
+        steps: The new total number of steps. This also extends a finished run.
+        epochs: The new total number of epochs.
         pattern: A pattern to switch to.
         pattern_options: Options for ``pattern``. If the pattern stays the same, options not listed keep their values.
         workers: The new number of workers. Under torchrun, it is the number that torchrun started.
@@ -233,7 +243,7 @@ def resume(
         The metrics of the run and access to the trained model.
 
     Raises:
-        RunFolderError: If the folder holds no run, or the run has already finished.
+        RunFolderError: If the folder holds no run, or the run has finished and gets no more steps.
         CheckpointError: If every checkpoint is damaged, or the checkpoint is for a different model.
 
     Example:
@@ -257,6 +267,7 @@ def resume(
     result = finished_result(folder, launch)
     if result is not None:
         return result
+    check_extension(folder, settings, has_pattern_options=bool(pattern_options) or isinstance(pattern, Pattern))
     if task is None and not saved.task.target:
         raise RunFolderError(
             f"The run in {str(run_dir)!r} was started with a task instance, which is not saved. Resume it with "
@@ -266,6 +277,7 @@ def resume(
     # Apply the changed settings to the saved ones, and train.
     settings |= resumed_layout(saved, place, settings)
     config, notes = resumed_config(saved, place.name, task, pattern, pattern_options or {}, settings)
+    config = with_task_options(config, task_options or {})
     with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
         result = resume_with(
             config,
@@ -293,8 +305,12 @@ def follow_resume(task: Task | None, settings: Mapping[str, Any], interrupts: In
 
 def explain(config: Config, session: Session, observer: Observer) -> Plan:
     """Return the plan of a run without training."""
-    request = fingerprint("explain", config)
-    return lead_or_follow(config, session, request, lambda _: prepare(config, session, observer, None).plan, Plan)
+
+    def lead(interrupts: Interrupts) -> Plan:
+        parent = find_parent(config.init_from, session, observer) if config.init_from else None
+        return prepare(config, session, observer, None, parent=parent).plan
+
+    return lead_or_follow(config, session, fingerprint("explain", config), lead, Plan)
 
 
 def probe(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:

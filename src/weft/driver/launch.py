@@ -6,6 +6,7 @@ with the same settings. One copy leads the run, and the others follow its comman
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import hashlib
@@ -13,6 +14,7 @@ import itertools
 import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,21 +28,26 @@ from weft.clusters.launchers import launched_by
 from weft.clusters.pinned_sources import read_sources
 from weft.config import Config
 from weft.driver import equivalence_check
+from weft.driver.finished_runs import reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
+from weft.driver.parent_run import find_parent, retained
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
+from weft.driver.run_changes import review_changes
 from weft.driver.supervision.run_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
-from weft.errors import RunFolderError, to_wire
+from weft.errors import to_wire
 from weft.events import Event
 from weft.job import validation
 from weft.job.result import RunResult
+from weft.job.task_digest import version_of
 from weft.patterns import registry
 from weft.report.exporters import Observer, exported
-from weft.storage.bucket_run import connected, urls_of, working_folder
+from weft.storage.bucket_run import connected, holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
+from weft.utils.run_record import RunRecord
 
 T = TypeVar("T")
 _run_counter = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
@@ -101,6 +108,8 @@ def continue_restarted_job(
 ) -> RunResult:
     """Resume the run that this job started before it was restarted, or return its result if it has finished."""
     if (found := folder.result()) is not None:
+        # A finished run uploads no checkpoints, so an emptied bucket would get only the result.
+        folder.claims = [claim for claim in folder.claims if holds_run(claim.url)]
         if folder.claims:
             found["run_dir"] = str(folder.claims[0].url)
         result = RunResult.from_json(found)
@@ -117,7 +126,7 @@ def continue_restarted_job(
     if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
-    return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings)
+    return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings, is_restart=True)
 
 
 def resume_with(
@@ -134,6 +143,8 @@ def resume_with(
     if folder.url:
         validation.check_copyable(config)
     origin = folder.origin()
+    if config.task.options != folder.config().task.options:  # the original command no longer describes the run
+        origin = msgspec.structs.replace(origin, command=origin.command | {"task options": repr(config.task.options)})
     environment = origin.surroundings
     if brings_task:  # the instance resolves paths against this working directory
         environment = msgspec.structs.replace(environment, folder="")
@@ -141,29 +152,23 @@ def resume_with(
     def lead(interrupts: Interrupts) -> RunResult:
         by = msgspec.structs.replace(launch, agents=session.agents)
         known = msgspec.structs.replace(origin, resumed_by=by)
+        is_restart = origin.resumed_by is not None and by.is_restart_of(origin.resumed_by, finished=True)
         local = working_folder(folder.location) if urls_of(folder.location, config) else folder
         with connected(local, config):
-            return continue_run(config, local, session, observer, interrupts, known, environment, notes)
+            return continue_run(config, local, session, observer, interrupts, known, environment, notes, is_restart)
 
     request = fingerprint("resume", config, str(folder.location))
     return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
 def finished_result(folder: RunFolder, launch: Launch) -> RunResult | None:
-    """Return the saved result if the run has finished, or None if it has not.
-
-    The result is returned only to a restart of the job that last resumed the run. For any other caller, resuming a
-    finished run is a mistake, so RunFolderError is raised.
-    """
+    """Return the saved result if the run has finished and ``launch`` is a restart of the job that last resumed it."""
     if (result := folder.result()) is None:
         return None
     resumed_by = folder.origin().resumed_by
     if resumed_by is not None and launch.is_restart_of(resumed_by, finished=True):
         return RunResult.from_json(result)
-    raise RunFolderError(
-        f"The run in {str(folder.location)!r} has finished (step {result['steps']}), so there is nothing to resume. "
-        "Start a new run."
-    )
+    return None
 
 
 def continue_run(
@@ -175,13 +180,19 @@ def continue_run(
     origin: Origin,
     environment: ProcessEnvironment,
     notes: Sequence[str] = (),
+    is_restart: bool = False,
 ) -> RunResult:
     """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``."""
     if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.restore_environment(environment)]
+    # Only numbers are pinned, because a default path may depend on the machine.
+    numbers = {name: value for name, value in origin.record.task_options.items() if isinstance(value, int | float)}
+    config = msgspec.structs.replace(config, pinned_options=numbers if is_restart else {})
     with folder.locked(), interrupts:
-        return train(config, folder, session, observer, interrupts, origin, resumes=True, notes=notes)
+        return train(
+            config, folder, session, observer, interrupts, origin, resumes=True, notes=notes, is_restart=is_restart
+        )
 
 
 def lead_or_follow(
@@ -223,10 +234,12 @@ def train(
     origin: Origin,
     resumes: bool = False,
     notes: Sequence[str] = (),
+    is_restart: bool = False,
 ) -> RunResult:
     """Prepare and supervise a run in a locked folder.
 
-    If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan.
+    If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan. If a
+    scheduler or torchrun repeated the command (``is_restart``), the hyperparameters stay as they are.
     """
     session.sources = read_sources(config.task, origin.surroundings.folder)
     digests = {path: hashlib.sha256(source).hexdigest() for path, source in session.sources.items()}
@@ -234,11 +247,23 @@ def train(
     if changed:
         notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
     origin = msgspec.structs.replace(origin, sources=digests)
-    with exported(config, folder, observer) as observers:
+    with exported(config, folder, observer) as observers, contextlib.ExitStack() as stack:
         if config.copy_folder:
             check_copy(config, folder, resumes)
         found = find_checkpoint(session.local, folder, config, observers) if resumes else None
-        prepared = prepare(config, session, observers, folder, found, notes)
+        parent = None
+        if config.init_from and not found:
+            parent = find_parent(origin.record.parent or config.init_from, session, observers)
+        init_from = stack.enter_context(retained(parent, folder))
+
+        # Plan the run, and compare it with its record.
+        known = RunRecord(
+            code=version_of(config.task, session.sources), parent=parent.path if parent else origin.record.parent
+        )
+        review = partial(review_changes, folder, config, known, found, is_restart)
+        prepared = prepare(config, session, observers, folder, found, notes, parent, review)
+        assert prepared.changes is not None
+        origin = prepared.changes.applied_to(origin)
         if prepared.config.check_equivalence and not resumes:
             prepared = dataclasses.replace(
                 prepared, equal=equivalence_check.check(prepared, folder, session, observers)
@@ -246,13 +271,16 @@ def train(
         previous = folder.config() if resumes else prepared.config
         saved = registry.build(previous.pattern, previous.pattern_options) if resumes else None
         prepared.pattern.recovery.prepare_folder(folder.path, prepared.facts, prepared.config, saved)
+
+        # Store the settings. Until here, an error leaves a resumed run as it was.
+        reopen(folder, config)
         samples = [] if prepared.pattern.workload.has_private_data else origin.samples or prepared.facts.samples
         folder.write(ORIGIN, msgspec.structs.replace(origin, samples=samples, id=origin.id or secrets.token_hex(8)))
         folder.write_config(prepared.config)
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
             folder.write(DATA, prepared.facts.indexes)
-        return supervise(prepared, folder, session, observers, interrupts, found, previous)
+        return supervise(prepared, folder, session, observers, interrupts, found, previous, init_from)
 
 
 def new_name(config: Config, launch: str) -> str:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import msgspec
 
 from weft.clusters.agents.versions import digest_of, versions
-from weft.config import Config, TaskRef
-from weft.job.task_digest import file_of
+from weft.config import Config
+from weft.job.task_digest import main_file
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
@@ -26,14 +23,6 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
         "run-dir": run_dir or "the default",
         "task": config.task.name,
         "task options": repr(config.task.options),
-        "task source": digest_of([path] if (path := _source(config.task)) else []),
+        "task source": digest_of([path] if (path := main_file(config.task)) else []),
         **versions(),
     }
-
-
-def _source(task: TaskRef) -> Path | None:
-    """Return the task's source file, or the main program for a task instance. Return None if it is not found."""
-    if not task.target:
-        main = getattr(sys.modules["__main__"], "__file__", None)
-        return Path(main) if main else None
-    return file_of(task.target)

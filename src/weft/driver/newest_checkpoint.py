@@ -35,6 +35,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     pattern_options: dict[str, Any]
     model: dict[str, tuple[int, ...]]
     sampler: dict[str, Any] | None = None
+    lr: float | None = None  # of the first parameter group
+    revision: int = 0  # the number of ``Origin.revisions`` that it includes
 
 
 def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> NewestCheckpoint:
@@ -72,7 +74,7 @@ def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
         saved_unit, new_unit = ("steps", "rounds") if saved.workload.num_clients is None else ("rounds", "steps")
         raise Incompatible(
             f"The run cannot be resumed with {now.name!r}, which counts progress in {new_unit}, because its checkpoint "
-            f"counts {saved_unit}. Resume it with {saved.name!r}, or export its model with `weft export`."
+            f"counts {saved_unit}. Resume it with {saved.name!r}, or start a new run from it with --init-from."
         )
 
 

@@ -97,7 +97,7 @@ def with_server_hosts(config: Config) -> Config:
 
 
 def stored_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert any of ``save_every``, ``loaders`` and ``checkpoint_copy`` in ``settings`` to what ``Config`` stores."""
+    """Convert the paths and the values of "auto" in ``settings`` to what ``Config`` stores."""
     result: dict[str, Any] = {}
     for name, unit in (("save_every", "steps"), ("loaders", "processes")):
         value = settings.get(name)
@@ -107,9 +107,9 @@ def stored_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
             if not value.removeprefix("-").isdecimal():
                 raise ConfigError(f"--{name.replace('_', '-')} {value!r} is invalid. Use a number of {unit}, or auto.")
             result[name] = int(value)
-    copy = settings.get("checkpoint_copy")
-    if copy:
-        result["checkpoint_copy"] = absolute(os.path.expanduser(copy))
+    for name in ("checkpoint_copy", "init_from"):
+        if settings.get(name):
+            result[name] = absolute(os.path.expanduser(settings[name]))
     return result
 
 

@@ -12,12 +12,13 @@ from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver.request import layout, stored_settings, with_elastic_defaults
-from weft.errors import Incompatible
+from weft.errors import ConfigError, Incompatible
 from weft.job import validation
 from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
+from weft.settings.options import CommandLineOptions
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -59,6 +60,10 @@ def resumed_config(
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options)
     changed = {**settings, **tracking(config, settings), **stored_settings(settings)}
+    if "steps" in changed or "epochs" in changed:  # either replaces the other
+        changed = {"steps": None, "epochs": None} | changed
+    elif registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None:
+        changed |= {"steps": None, "epochs": None}
     if (
         config.balance == "auto"
         and not registry.PATTERNS[config.pattern].capabilities.supports_balancing
@@ -84,6 +89,17 @@ def resumed_config(
     validation.check(config)
     check_trackers(config)
     return config, notes
+
+
+def with_task_options(config: Config, options: Mapping[str, Any]) -> Config:
+    """Return ``config`` with some task options replaced."""
+    if not options:
+        return config
+    if not config.task.target:
+        raise ConfigError("task_options cannot be used with a task instance. Pass the options to its constructor.")
+    from_text = config.task.from_text or isinstance(options, CommandLineOptions)
+    task = msgspec.structs.replace(config.task, options=changed(config.task.options, options), from_text=from_text)
+    return msgspec.structs.replace(config, task=task)
 
 
 def resized_config(config: Config, workers: int, **settings: Any) -> Config:

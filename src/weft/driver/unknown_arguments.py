@@ -81,9 +81,7 @@ class _Call:
         guesses = {name: self._guess(name, value) for name, value in rest.items()}
         sentences += filter(None, guesses.values())
         unplaced = {name: value for name, value in rest.items() if not guesses[name]}
-        if unplaced and self.function == "resume":
-            sentences.append("Task options cannot be changed when resuming. To change them, start a new run.")
-        elif unplaced and not isinstance(self.task, Task):
+        if unplaced and not isinstance(self.task, Task):
             items = ", ".join(f"{name!r}: {_shown(value)}" for name, value in unplaced.items())
             sentences.append(f"For an option of the task, write task_options={{{items}}}.")
         if unplaced:

@@ -1,14 +1,20 @@
-"""A digest of a task's source, which lets studies and comparisons detect changes to it."""
+"""Digests of a task's source, which let runs, studies and comparisons detect changes to it."""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import inspect
 import re
+import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from weft.clusters.pinned_sources import INSTALLED
+from weft.config import TaskRef
 from weft.tasks import TASKS
+from weft.utils.run_record import CodeVersion, code_version, hash_sources
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -45,3 +51,24 @@ def file_of(task: str) -> Path | None:
 
     place = task.rsplit(":", 1)[0]
     return Path(place) if place.endswith(".py") else source_of(place)
+
+
+def main_file(task: TaskRef) -> Path | None:
+    """Return the task's source file, or the main program for a task instance. Return None if it is not found."""
+    if not task.target:
+        main = getattr(sys.modules["__main__"], "__file__", None)
+        return Path(main) if main else None
+    return file_of(task.target)
+
+
+def version_of(task: TaskRef, local_sources: Mapping[str, bytes]) -> CodeVersion:
+    """Return the version of a task's code. An installed task has no commit, even if it lies inside a repository."""
+    path = main_file(task)
+    sources = set(local_sources.values())
+    if path is not None:
+        with contextlib.suppress(OSError):
+            sources.add(path.read_bytes())
+    is_installed = path is None or bool(INSTALLED.search(str(path))) or task.target.startswith("weft.")
+    if task.target and is_installed:
+        return CodeVersion(file=task.target, source_hash=hash_sources(sources))
+    return code_version(Path() if path is None or is_installed else path, sources)

@@ -7,7 +7,7 @@ import importlib
 import importlib.util
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -18,7 +18,7 @@ from weft.clusters.pinned_sources import PINNED, PinnedLoader
 from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName, WeftError
 from weft.job.task_source import REQUIRED, source_of, task_names
-from weft.settings.options import CommandLineOptions, construct
+from weft.settings.options import CommandLineOptions, construct, convert, defaults_of
 from weft.task import Task
 from weft.utils.python_versions import default_to_fork, signature
 from weft.utils.shell_commands import weft_command
@@ -37,19 +37,33 @@ def _importing() -> Iterator[None]:
         IMPORTING.reset(token)
 
 
-def load_task(ref: TaskRef) -> Task:
-    """Import, construct and validate the task that ``ref`` refers to."""
+def load_task(ref: TaskRef, pinned: Mapping[str, Any] | None = None) -> Task:
+    """Import, construct and validate the task that ``ref`` refers to. ``pinned`` replaces its options' defaults."""
     if ref.pickled:
         import cloudpickle
 
         with _importing():
             task = cloudpickle.loads(ref.pickled)
     else:
-        options = CommandLineOptions(ref.options) if ref.from_text else ref.options
-        task = construct(load_class(ref.target), options, f"task {ref.name!r}")
+        cls = load_class(ref.target)
+        task = construct(cls, _given_options(cls, ref, pinned or {}), f"task {ref.name!r}")
     check_task(task)
     assert isinstance(task, Task)
     return task
+
+
+def _given_options(cls: type, ref: TaskRef, pinned: Mapping[str, Any]) -> dict[str, Any]:
+    defaults = defaults_of(cls) if pinned else {}
+    options = {name: value for name, value in pinned.items() if defaults.get(name, value) != value} | ref.options
+    return CommandLineOptions(options) if ref.from_text else options
+
+
+def task_options(task: Task, ref: TaskRef, pinned: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all options of a new task. An instance has those that it stores in attributes of the same names."""
+    cls = type(task)
+    if ref.pickled:
+        return {name: getattr(task, name) for name in signature(cls).parameters if hasattr(task, name)}
+    return defaults_of(cls) | convert(cls, _given_options(cls, ref, pinned), f"task {ref.name!r}")
 
 
 def mark_private(task: Task) -> None:

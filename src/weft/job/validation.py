@@ -96,6 +96,8 @@ def check(config: Config) -> None:
             "allreduce (without a robust rule), sharded, tensor, pipeline or mesh. Change those settings, or use "
             "--skip-bad-steps 0."
         )
+    if config.init_from and pattern.workload.has_remote_data:
+        raise Incompatible("--init-from is not supported between real sites. Load the weights in the task's model().")
     if config.checkpoint_copy:
         check_copyable(config)
     if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):

@@ -13,6 +13,7 @@ from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.machine.resource_limits import MemoryLimits
 from weft.utils.run_origin import Sample
+from weft.utils.run_record import RunRecord
 
 
 class ParamFact(msgspec.Struct, frozen=True):
@@ -166,6 +167,7 @@ class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
     why_no_momentum: str = ""
     #: The update after which the learning rate is at most half of its peak. None if it never is.
     lr_drop_step: int | None = None
+    resumed_lr: float | None = None  # the task's learning rate at the step from which the run resumes
 
 
 class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
@@ -257,6 +259,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     owned: list[int] = []  # training examples per worker, if shards make the counts unequal
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     casting: Casting = Casting()
+    record: RunRecord = RunRecord()  # the task's options and hyperparameters
     evaluates_with_state: bool = False  # evaluation changes attributes of the task or the model
     evaluates_with_gradients: bool = False  # the task computes gradients during evaluation
 

@@ -94,6 +94,8 @@ class Saver:
             "seed": config.seed,
             "events": events.VERSION,
         }
+        if self.job.revisions:
+            meta["revision"] = len(self.job.revisions)
         if scores.step:
             meta[SCORES] = msgspec.to_builtins(scores)
         world = config.workers if point.link is None else point.link.world if point.joint else 1

@@ -17,7 +17,8 @@ from weft.data.shards import Index
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
-from weft.job.task_loading import load_task, mark_private
+from weft.job.task_loading import load_task, mark_private, task_options
+from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -26,7 +27,9 @@ from weft.patterns.preflight.data_samples import require_same_data
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import joiner_device, worker_device
 from weft.patterns.training.task_device import explaining_device_errors
+from weft.report.redaction import Redaction
 from weft.resilience import checkpoint
+from weft.resilience.checkpoint_folder import NAME
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
@@ -34,11 +37,12 @@ from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
-from weft.runtime.resuming import joiner_resume, load_checkpoint, saving_pattern
+from weft.runtime.resuming import initial_weights, joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
-from weft.storage.run_folder import DATA
+from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
+from weft.utils.run_record import plain_value
 
 
 def learn_facts(handle: ProcessHandle) -> None:
@@ -53,8 +57,14 @@ def learn_facts(handle: ProcessHandle) -> None:
     validation.check(config)
     pattern = pattern_of(config)
     known = known_indexes(job.run_dir)
+    options = {}
+    if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
+        given = task_options(task, config.task, config.pinned_options)
+        options = Redaction({name: plain_value(value) for name, value in given.items()}).settings
     try:
-        facts = preflight(task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked)
+        facts = preflight(
+            task, pattern, config, known, job.per_host, job.saved, job.shares_gpus, job.is_checked, job.resume_step
+        )
     except torch.OutOfMemoryError as error:
         raise ConfigError(
             "The GPU ran out of memory in the preflight, which runs one step of the full model on one micro-batch. "
@@ -65,6 +75,8 @@ def learn_facts(handle: ProcessHandle) -> None:
         facts = msgspec.structs.replace(
             facts, gpu_memory_left=torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
         )
+    record = msgspec.structs.replace(facts.record, task_options=options, task_defaults=plain_value(task.defaults))
+    facts = msgspec.structs.replace(facts, record=record)
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     handle.send(
@@ -82,7 +94,7 @@ def pattern_of(config: Config) -> Pattern:
 
 def task_of(config: Config) -> Task:
     """Load the run's task, and tell it if its examples must stay private."""
-    task = load_task(config.task)
+    task = load_task(config.task, config.pinned_options)
     if pattern_of(config).workload.has_private_data:
         mark_private(task)
     return task
@@ -125,10 +137,31 @@ def find_checkpoint(handle: ProcessHandle) -> None:
     if found is not None:
         pattern = saving_pattern(found.path, found.meta)
         report: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
-        model = found.parts[COMMON_PART].get("model", {})
-        report |= {"model": {name: tuple(getattr(value, "shape", ())) for name, value in model.items()}}
-        report |= {"sampler": found.meta.get("sampler"), "world": found.world}
+        report["model"] = shapes_of(found)
+        for group in found.parts[COMMON_PART].get("optimizer", {}).get("param_groups", [])[:1]:
+            report["lr"] = plain_value(checkpoint.materialize(group.get("lr")))
+        report |= {
+            "sampler": found.meta.get("sampler"),
+            "world": found.world,
+            "revision": found.meta.get("revision", 0),
+        }
         handle.send({"path": str(found.path), "step": found.step, **report})
+
+
+def find_parent(handle: ProcessHandle) -> None:
+    """Report the checkpoint that ``--init-from`` names, and why newer ones of its run were skipped."""
+    location = handle.spec.payload["location"]
+    run, _, name = location.rpartition(f"/{CHECKPOINTS}/")
+    step = NAME.fullmatch(name)
+    folder = RunFolder.open(run if step else location)
+    check_model_complete(folder)
+    found, skipped = pick_checkpoint(folder, int(step[1]) if step else None)
+    handle.send({"path": str(found.path), "model": shapes_of(found), "skipped": skipped})
+
+
+def shapes_of(found: checkpoint.Checkpoint) -> dict[str, tuple[int, ...]]:
+    model = found.parts[COMMON_PART].get("model", {})
+    return {name: tuple(getattr(value, "shape", ())) for name, value in model.items()}
 
 
 def work(handle: ProcessHandle) -> None:
@@ -189,6 +222,7 @@ def work(handle: ProcessHandle) -> None:
             emit=reporter.send,
             stop_requested=handle.stop_requested,
             resume=resume,
+            initial_weights=initial_weights(job, rank),
             scoreboard=scoreboard_of(job, pattern, resume),
             spans=connections.spans,
             elastic=ElasticContext(

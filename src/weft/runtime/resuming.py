@@ -23,8 +23,9 @@ from weft.patterns.context import Resume
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
-from weft.storage.bucket import Location
+from weft.storage.bucket import BucketPath, Location
 from weft.storage.stores import Store
+from weft.utils.urls import is_url
 
 
 def saving_pattern(path: Location, meta: Mapping[str, Any]) -> Pattern:
@@ -77,7 +78,20 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         parts = drop_extra_state(found.parts, lost) if lost else found.parts
         if is_lazy and not pattern.capabilities.splits_model:
             parts = checkpoint.materialize(parts)
-    return Resume(found.step, found.world, parts, found.meta)
+    changed = frozenset(name for names in job.revisions[found.meta.get("revision", 0) :] for name in names)
+    return Resume(found.step, found.world, parts, found.meta, changed)
+
+
+def initial_weights(job: Job, rank: int) -> Mapping[str, Any] | None:
+    """Return the state dict of ``--init-from`` without reading its tensors, or None if the job does not need it."""
+    if not job.init_from or job.resume_from or job.joins:
+        return None
+    if is_url(job.init_from):
+        found = checkpoint.load(BucketPath.parse(job.init_from), (COMMON_PART,), checkpoint.LARGE_STATE)
+    else:
+        with open_saved_state(msgspec.structs.replace(job, resume_from=job.init_from), rank) as load:
+            found = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE)
+    return dict(found.parts[COMMON_PART]["model"])
 
 
 def joiner_resume(begun: AttemptStart) -> Resume | None:

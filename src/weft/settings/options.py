@@ -70,6 +70,23 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
 
     Raises ConfigError for an unknown or invalid option. ``what`` names the task or pattern in the message.
     """
+    values = convert(cls, raw, what)
+    try:
+        return cls(**values)
+    except WeftError:
+        raise
+    except (TypeError, ValueError) as error:
+        arguments = ", ".join(f"{k}={v!r}" for k, v in values.items())
+        raise ConfigError(f"Cannot create {what}({arguments}): {error}") from error
+
+
+def defaults_of(cls: type) -> dict[str, Any]:
+    """Return the default of each option of a class, or ``inspect.Parameter.empty`` for a required one."""
+    return {name: default for name, (_, default) in _fields(cls).items()}
+
+
+def convert(cls: type, raw: Mapping[str, Any], what: str) -> dict[str, Any]:
+    """Return the arguments with which ``construct`` calls ``cls``."""
     import pydantic
 
     fields = _fields(cls)
@@ -96,14 +113,7 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
         raise ConfigError(
             " ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
         ) from None
-    values = {name: getattr(checked, name) for name in fields if name in raw}
-    try:
-        return cls(**values)
-    except WeftError:
-        raise
-    except (TypeError, ValueError) as error:
-        arguments = ", ".join(f"{k}={v!r}" for k, v in values.items())
-        raise ConfigError(f"Cannot create {what}({arguments}): {error}") from error
+    return {name: getattr(checked, name) for name in fields if name in raw}
 
 
 def load_validator() -> None:

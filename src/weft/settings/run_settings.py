@@ -31,11 +31,12 @@ class RunSetting:
 #: Keyed by field name, in the order that --help lists them.
 SETTINGS: dict[str, RunSetting] = {
     "workers": RunSetting("Number of workers.", unset="1, or as many as torchrun started", flags=("--workers", "-w")),
-    "steps": RunSetting(
-        "Number of training steps. Each step uses one global batch.", unset="set by the task", resumes=False
-    ),
-    "epochs": RunSetting("Number of epochs. Use this or --steps.", unset="set by the task", resumes=False),
+    "steps": RunSetting("Total number of training steps. Each step uses one global batch.", unset="set by the task"),
+    "epochs": RunSetting("Total number of epochs. Use this or --steps.", unset="set by the task"),
     "batch": RunSetting("Global batch size, summed over all workers.", unset="set by the task", resumes=False),
+    "init_from": RunSetting(
+        "Start from the weights of another run, or of one of its checkpoints.", metavar="RUN", resumes=False
+    ),
     "seed": RunSetting("Random seed.", resumes=False),
     "dtype": RunSetting(
         "Dtype of parameters and data: float32, float64, or auto to keep the task's dtypes.", resumes=False

@@ -18,6 +18,7 @@ from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
 from weft.patterns.training.huggingface_meta import huggingface_meta
+from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.privacy.accounting import Mechanism
@@ -246,6 +247,7 @@ class ServedRun:
         federation, state = self.federation, resume.parts[COMMON_PART]
         check_same_model(state["model"], federation.model)
         federation.model.load_state_dict(state["model"])
+        adopt_hyperparameters(resume, federation.optimizer, federation.schedule)
         load_optimizer_state_by_name(federation.optimizer, federation.params, state["optimizer"])
         if federation.schedule is not None and state["schedule"] is not None:
             federation.schedule.load_state_dict(state["schedule"])

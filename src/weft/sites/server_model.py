@@ -23,6 +23,7 @@ from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, m
 from weft.patterns.training.attributes.attribute_state import sampled
 from weft.patterns.training.batch_placement import enter_training, place_model
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
+from weft.patterns.training.optimizers.hyperparameters import record_hyperparameters
 from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
@@ -106,6 +107,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
         metric_goals=goals,
         schedule_metric=monitored_metric(task, mode, goals),
         notes={},
+        record=record_hyperparameters(optimizer, schedule),
         device="cpu",
         why_device="the server only aggregates",
         casting=Casting(dtype=dtype_name(next(iter(params.values())))),

@@ -96,8 +96,6 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
         # config.json comes last, because it marks the download as complete.
         folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))
         claims[urls.index(stored[0])].synced = _modification_times(folder, *STORED_ENTRIES)
-    if folder.result():  # a finished run uploads no checkpoints, so an emptied bucket would get only the result
-        folder.claims = [claim for claim in claims if claim.url in stored]
 
 
 def holds_run(url: BucketPath) -> bool:

@@ -33,6 +33,7 @@ CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorb
 TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
 ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
+INITIAL = ".initial"  # the checkpoint of --init-from, while the run may need it
 TRACKERS = "trackers"
 LOCK = ".lock"
 TOKEN = ".claim"  # identifies this folder in its claims on buckets

@@ -105,6 +105,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         id: A random identifier, which a copy of the run shares.
         sources: The digests of the task's source files at the latest start or resume, by path.
         record: What the run trains. It is empty for a run of an earlier version.
+        revisions: For each resume that changed hyperparameters, their names. A checkpoint stores how many revisions it
+            includes, so the later ones apply whenever it is loaded.
     """
 
     begun_by: Launch | None = None
@@ -115,3 +117,4 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
     sources: dict[str, str] = {}
     record: RunRecord = RunRecord()
+    revisions: list[list[str]] = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +13,7 @@ import msgspec
 from weft.clusters.base import LinkSpec, Session
 from weft.config import CHECKED_STEPS, Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, check_pattern_switch, resume_notes
+from weft.driver.parent_run import ParentCheckpoint
 from weft.driver.planning.auto_choices import Resolved, resolve
 from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
@@ -23,6 +24,7 @@ from weft.driver.planning.schedule_trial import decide, pays
 from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.driver.restart_limit import RestartLimit
 from weft.driver.resume_request import resized_config
+from weft.driver.run_changes import Changes
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.job import validation
@@ -50,6 +52,7 @@ class Prepared:
     new_measurements: dict[str, Any] | None = None  # new measurements, for the event log
     warnings: Sequence[str] = ()  # reported when the run starts
     equal: Equivalence | None = None  # the result of the equivalence check, if requested
+    changes: Changes | None = None  # the result of ``review``
 
 
 def prepare(
@@ -59,6 +62,8 @@ def prepare(
     folder: RunFolder | None,
     found: NewestCheckpoint | None = None,
     notes: Sequence[str] = (),
+    parent: ParentCheckpoint | None = None,
+    review: Callable[[Facts, int], Changes] | None = None,
 ) -> Prepared:
     """Run the preflight, resolve the settings, and report the plan to ``observer``.
 
@@ -66,9 +71,12 @@ def prepare(
         folder: The run folder, or None to plan without training.
         found: The checkpoint to resume from, if any.
         notes: Extra notes for the plan.
+        parent: The checkpoint with the initial weights, if any.
+        review: Compares the facts and the number of steps with the run's record.
     """
     # 1. Preflight: run one step of the task in a temporary worker.
     limit = RestartLimit(config)
+    weights = found or parent
     while True:
         placement_notes, placement_warnings = place_processes(config, session)
         try:
@@ -77,7 +85,8 @@ def prepare(
                 observer,
                 config,
                 run_dir=str(folder.path) if folder else "",
-                saved=found.model if found else {},
+                saved=weights.model if weights else {},
+                resume_step=found.step if found and review else 0,
                 is_checked=session.is_task_checked,
             )
             break
@@ -96,6 +105,15 @@ def prepare(
     warnings: list[str] = []
     if found:
         notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes)
+    changes = review(facts, choices.total_steps) if review else None
+    if changes:
+        notes = [*notes, *changes.notes]
+    if parent:
+        notes = [*notes, f"The model starts from the weights in {parent.path}, with a new optimizer and schedule."]
+        if choices.resolved.pattern.workload.has_private_data:
+            warnings.append(
+                "Epsilon covers only this run, not the data that the weights of --init-from were trained on."
+            )
     shown = observer.choices if isinstance(observer, Observers) else {}
     prepared = plan(
         choices,
@@ -107,7 +125,7 @@ def prepare(
     if folder is None:  # otherwise the supervisor reports and logs them
         for text in prepared.warnings:
             observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
-    return prepared
+    return dataclasses.replace(prepared, changes=changes)
 
 
 def config_to_retry(

@@ -60,6 +60,8 @@ class SupervisedRun:
     join_server: JoinServer | None  # None unless workers may join
     saver: BackgroundSaver
     resizer: Resizer | None  # None if the pattern or the cluster cannot change size this way
+    revisions: list[list[str]]  # see Origin.revisions
+    init_from: str  # see Job.init_from
     pause_at: int = 0  # the step to pause at, or 0
 
     @property
@@ -101,6 +103,8 @@ class Attempt:
             is_spread=not run.session.is_local,
             hosts=() if run.session.is_local else run.session.hosts,
             resume_from=found.path if found else "",
+            init_from=run.init_from,
+            revisions=run.revisions,
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [

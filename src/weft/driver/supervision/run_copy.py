@@ -29,7 +29,7 @@ def check_copy(config: Config, folder: RunFolder, resumes: bool) -> None:
     if RunFolder.holds_run(copy.path):
         if not (resumes and copy.origin().id == folder.origin().id):
             raise RunFolderError(f"{str(copy.path)!r} already contains another run. Choose another --checkpoint-copy.")
-        if copy.writer() is not None or copy.result() is not None:
+        if copy.writer() is not None or copy.result() not in (None, folder.result()):
             raise RunFolderError(f"The run was already resumed from its copy. Continue with {str(copy.path)!r}.")
     check_writable(copy.checkpoints, 0)
     if RunFolder.holds_run(copy.path):

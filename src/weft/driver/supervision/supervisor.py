@@ -38,6 +38,7 @@ def supervise(
     interrupts: Interrupts,
     found: NewestCheckpoint | None,
     previous: Config,
+    init_from: str,
 ) -> RunResult:
     """Start the processes, supervise them to the end, and return the result.
 
@@ -69,11 +70,23 @@ def supervise(
                 join_server=join_server,
                 saver=saver,
                 resizer=resizer,
+                revisions=folder.origin().revisions,
+                init_from=init_from,
                 pause_at=pause_at,
             )
             if found:
                 log.restore_history(found.step)
-                log.emit("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
+                changes = prepared.changes.notes if prepared.changes else []
+                if changes:  # repeated steps are then expected to differ
+                    totals.logged.clear()
+                log.emit(
+                    "resumed",
+                    path=found.path,
+                    step=found.step,
+                    pattern=found.pattern,
+                    world=found.world,
+                    changes=changes,
+                )
 
             # Train, restarting as often as the failure policy allows.
             try:

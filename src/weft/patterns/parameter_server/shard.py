@@ -27,12 +27,13 @@ from weft.patterns.training.exchange import trainable
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
+from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameter_replacement import replaced_parameters
 from weft.patterns.training.replica import first_names, retie_weights
 from weft.patterns.training.rng_state import optimizer_step_rng, seed_everything
-from weft.resilience.checkpoint import check_same_model
+from weft.resilience.checkpoint import check_same_model, materialize
 from weft.task import Parameters
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
@@ -89,10 +90,13 @@ class FullModel:
         for p in self.params.values():
             p.data = p.data.contiguous()  # pieces are ranges of the flattened parameter
         self.version = ctx.resume.step if ctx.resume else 0
-        self.loaded = ctx.resume.parts[COMMON_PART] if ctx.resume else None
-        if self.loaded is not None:
-            check_same_model(self.loaded["model"], self.model)
-            self.model.load_state_dict(self.loaded["model"])
+        self.resume = ctx.resume
+        if self.resume is not None:
+            saved = self.resume.parts[COMMON_PART]
+            check_same_model(saved["model"], self.model)
+            self.model.load_state_dict(saved["model"])
+        elif ctx.initial_weights is not None:
+            self.model.load_state_dict(materialize(ctx.initial_weights))
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
@@ -106,10 +110,12 @@ class FullModel:
                 "tensor. Take the parameter from `params` or from the model, or use servers=1."
             )
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
-        if self.loaded is not None:
-            load_optimizer_state_by_name(optimizer, params, self.loaded["optimizer"])
-            if schedule is not None and self.loaded["schedule"] is not None:
-                schedule.load_state_dict(self.loaded["schedule"])
+        if self.resume is not None:
+            saved = self.resume.parts[COMMON_PART]
+            adopt_hyperparameters(self.resume, optimizer, schedule)
+            load_optimizer_state_by_name(optimizer, params, saved["optimizer"])
+            if schedule is not None and saved["schedule"] is not None:
+                schedule.load_state_dict(saved["schedule"])
         return optimizer, schedule
 
     def release(self) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
+from copy import copy
+from itertools import islice
 from typing import Any
 
 import torch
@@ -209,6 +211,13 @@ def find_lr_drop(task: Task, params: Parameters, total_steps: int) -> int | None
         if rate <= highest / 2:
             return step
         highest = max(highest, rate)
+    return None
+
+
+def lr_at(task: Task, params: Parameters, total_steps: int, step: int) -> float | None:
+    """Return the learning rate after ``step`` updates, or None if no step-based scheduler sets one."""
+    for _, optimizer, _ in islice(scheduled(copy(task), params, total_steps), step, None):
+        return float(optimizer.param_groups[0]["lr"])
     return None
 
 

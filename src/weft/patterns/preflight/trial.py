@@ -49,6 +49,7 @@ from weft.patterns.preflight.optimizer import (
     check_without_optimizer,
     find_lr_drop,
     has_momentum,
+    lr_at,
     momentum_before,
     monitored_metric,
 )
@@ -64,6 +65,7 @@ from weft.patterns.training.devices import choose_device
 from weft.patterns.training.gpu_clock import synchronized_time
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.patterns.training.optimizers.hyperparameters import record_hyperparameters
 from weft.patterns.training.parameters import (
     check_not_compiled,
     gradient_hook_warning,
@@ -75,6 +77,7 @@ from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.training.running_buffers import BufferWriteDetector
 from weft.patterns.training.task_device import assign_device, explaining_device_errors
 from weft.task import Parameters, Task, count_examples
+from weft.utils.run_record import plain_value
 
 
 def preflight(
@@ -86,6 +89,7 @@ def preflight(
     saved_model: Mapping[str, Sequence[int]] | None = None,
     shares_gpus: bool = True,
     is_checked: bool = False,
+    resume_step: int = 0,
 ) -> Facts:
     """Run one trial step and one evaluation of ``task``, validate both, and return the findings.
 
@@ -95,6 +99,7 @@ def preflight(
         saved_model: The tensor shapes in the checkpoint to resume from, by name.
         shares_gpus: Whether all workers on this host see the same GPUs.
         is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
+        resume_step: The step of the checkpoint to resume from.
     """
     if pattern.workload.has_remote_data:
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
@@ -104,7 +109,17 @@ def preflight(
         try:
             with restored_on_error(task), explaining_device_errors(), ExitStack() as stack:
                 return collect_facts(
-                    builder, task, pattern, config, known or {}, per_host, saved_model, shares_gpus, is_checked, stack
+                    builder,
+                    task,
+                    pattern,
+                    config,
+                    known or {},
+                    per_host,
+                    saved_model,
+                    shares_gpus,
+                    is_checked,
+                    resume_step,
+                    stack,
                 )
         except Exception as error:
             if not builder.fall_back(error):
@@ -122,6 +137,7 @@ def collect_facts(
     saved_model: Mapping[str, Sequence[int]] | None,
     shares_gpus: bool,
     is_checked: bool,
+    resume_step: int,
     stack: ExitStack,
 ) -> Facts:
     """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
@@ -157,6 +173,8 @@ def collect_facts(
     check_optimizer(optimizer, params, name)
     schedule = task.schedule(optimizer, 100)
     check_schedule(schedule, name)
+    record = record_hyperparameters(optimizer, schedule)
+    lr = plain_value(optimizer.param_groups[0].get("lr"))
     total_steps = config.total_steps(data.num_train)
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
     rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
@@ -285,6 +303,7 @@ def collect_facts(
         warnings=[text for text in messages if text],
         about_loss=about_loss,
         casting=casting,
+        record=record,
         device=target.type,
         why_device=why_device,
         gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
@@ -357,6 +376,10 @@ def collect_facts(
     if data.first is None:  # the time to read a stream cannot be measured here
         step_cost = measure_step_cost(task, model, stepper, batch_of, facts, config, workers, microbatch)
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
+    if resume_step:
+        if schedule is not None:
+            lr = lr_at(task, Parameters(params), pattern.workload.total_updates(facts, config), resume_step)
+        facts = msgspec.structs.replace(facts, optimizer=msgspec.structs.replace(facts.optimizer, resumed_lr=lr))
     if (
         step.side_effects.changes_parameter
         and workers > 1

@@ -46,6 +46,7 @@ from weft.patterns.training.loading.dataset_state import DatasetState
 from weft.patterns.training.loading.keyed_batches import make_batch_loader
 from weft.patterns.training.loading.loaders import Loaders
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
+from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ParameterWatcher
@@ -63,7 +64,7 @@ from weft.patterns.training.running_buffers import discard_writes
 from weft.patterns.training.saved_tensors import place_like
 from weft.patterns.training.task_device import assign_device, place_modules
 from weft.patterns.update import Transform, Update, apply_all
-from weft.resilience.checkpoint import check_same_model
+from weft.resilience.checkpoint import check_same_model, materialize
 from weft.resilience.state_broadcast import all_gather_state
 from weft.task import Parameters, Task, count_examples
 
@@ -101,6 +102,8 @@ class Replica(WorkerModel):
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
         self.set_model(self._make_model(), type(task).__name__)
+        if ctx.initial_weights is not None and ctx.resume is None:  # before the optimizer, which may copy them
+            self._load_model(ctx.initial_weights)
         wrap_blocks(task, self.model, ctx.pattern.workload.block_options)
         place_modules(task, self.model, ctx.device)
         self.parameters = ParameterWatcher(self.model, self.params, type(task).__name__)
@@ -128,6 +131,7 @@ class Replica(WorkerModel):
         self.gpu = GpuClock(ctx.device, ctx.link, ctx.spans is not None) if ctx.device.type == "cuda" else None
         seed_everything(key_int(config.seed, "worker", self.data_rank, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
+            adopt_hyperparameters(ctx.resume, self.optimizer, self.schedule)
             state = ctx.resume.parts[COMMON_PART]
             self.load(state, ctx.resume.meta)
             if self.attributes is not None:
@@ -404,7 +408,7 @@ class Replica(WorkerModel):
         return dict(self.model.state_dict())
 
     def _load_model(self, state: Mapping[str, Any]) -> None:
-        self.model.load_state_dict(place_extra_state(self.model, state, self.ctx.device))
+        self.model.load_state_dict(place_extra_state(self.model, materialize(state), self.ctx.device))
 
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
         load_optimizer_state_by_name(self.optimizer, self.params, state)

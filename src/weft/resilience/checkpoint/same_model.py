@@ -14,8 +14,7 @@ def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
     """Raise a CheckpointError that lists the differences, unless ``saved`` is a state_dict of this model."""
     if differs := describe_differences(saved, model.state_dict(), "the checkpoint", "the task's model"):
         raise CheckpointError(
-            f"The checkpoint is for a different model: {differs}. Resume with the task and options that saved the "
-            "checkpoint."
+            f"The checkpoint is for a different model: {differs}. Use the task and options that saved the checkpoint."
         )
 
 

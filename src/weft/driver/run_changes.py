@@ -1,0 +1,155 @@
+"""Compares a resumed run with its record, and decides which changes apply."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from weft.config import Config
+from weft.driver.finished_runs import check_longer
+from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.errors import Incompatible
+from weft.patterns import registry
+from weft.patterns.facts import Facts
+from weft.storage.run_folder import RunFolder
+from weft.utils.run_origin import Origin
+from weft.utils.run_record import SCHEDULER, RunRecord
+
+#: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
+COMMON_HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "dampening", "nesterov", "betas", "eps", "alpha")
+#: Hyperparameters that need other optimizer state.
+STRUCTURAL_HYPERPARAMETERS = ("amsgrad", "centered")
+
+
+@dataclass
+class Changes:
+    """What differs when a run starts or resumes.
+
+    Attributes:
+        record: The run's record from now on.
+        hyperparameters: Those that workers take from the task instead of the checkpoint, including ``SCHEDULER``.
+        notes: A description for the plan.
+    """
+
+    record: RunRecord
+    hyperparameters: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def applied_to(self, origin: Origin) -> Origin:
+        revisions = list(origin.revisions)
+        if self.hyperparameters:
+            revisions.append(sorted(set(self.hyperparameters)))
+        return msgspec.structs.replace(origin, record=self.record, revisions=revisions)
+
+
+def review_changes(
+    folder: RunFolder,
+    config: Config,
+    known: RunRecord,
+    found: NewestCheckpoint | None,
+    is_restart: bool,
+    facts: Facts,
+    total_steps: int,
+) -> Changes:
+    """Complete the record of a run that is about to start, and compare it with the stored one.
+
+    ``known`` holds the code version and the parent, and ``found`` is the checkpoint to resume from.
+    """
+    check_longer(folder, total_steps)
+    new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
+    if found is None:
+        return Changes(new)
+    origin = folder.origin()
+    old = origin.record
+    previous = folder.config()
+    if not old.steps:
+        steps = registry.build(previous.pattern, previous.pattern_options).workload.total_updates(facts, previous)
+        old = RunRecord(steps=steps)
+
+    if is_restart:
+        changes = Changes(msgspec.structs.replace(old, code=new.code))
+    else:
+        changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
+    adopted = {name for names in changes.applied_to(origin).revisions[found.revision :] for name in names}
+    changes.notes += schedule_notes(adopted, new, facts, found)
+    return changes
+
+
+def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool) -> Changes:
+    """Return the changes of a resume that the user has requested. ``has_options`` is True if ``-t`` changed any."""
+    changes = Changes(new)
+    if old.optimizer:
+        options = differences(old.task_options, new.task_options)
+        hyperparameters = differences(old.optimizer, new.optimizer)
+        check_same_optimizer(old, new, hyperparameters)
+        changes.hyperparameters += hyperparameters
+        for title, changed in (("task options", options), ("optimizer settings", hyperparameters)):
+            if changed:
+                changes.notes.append(f"Changed {title}: {', '.join(changed.values())}.")
+        if old.scheduler != new.scheduler:
+            changes.hyperparameters.append(SCHEDULER)
+    elif has_options:
+        changes.hyperparameters += COMMON_HYPERPARAMETERS
+        changes.notes.append("The new task options apply. This run has no record to compare them with.")
+    else:  # the checkpoint's values stay in effect, and nothing shows whether they are the task's
+        changes.record = msgspec.structs.replace(new, optimizer={})
+    if old.steps != new.steps:
+        changes.notes.append(f"The run now ends at step {new.steps:,} instead of {old.steps:,}.")
+
+    # Any change may affect a step-based scheduler. The function of a LambdaLR, for example, is not in its state.
+    is_edited = old.code.source_hash not in ("", new.code.source_hash) and new.scheduler.startswith("LambdaLR")
+    if new.scheduler and not facts.schedule_metric and (changes.notes or is_edited):
+        changes.hyperparameters.append(SCHEDULER)
+
+    defaults = differences(old.task_defaults or new.task_defaults, new.task_defaults)
+    if defaults:
+        changes.notes.append(
+            f"The task's defaults have changed ({', '.join(defaults.values())}), but they apply only to new runs. "
+            "To change the length of this one, pass --steps or --epochs."
+        )
+    return changes
+
+
+def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:
+    """Describe each value that differs, by name."""
+    return {
+        name: f"{name} {old.get(name, 'unset')} -> {new.get(name, 'unset')}"
+        for name in {**old, **new}
+        if old.get(name) != new.get(name)
+    }
+
+
+def check_same_optimizer(old: RunRecord, new: RunRecord, changed: Mapping[str, str]) -> None:
+    names = [name for name in STRUCTURAL_HYPERPARAMETERS if name in changed]
+    if "name" in changed and old.optimizer.keys() != new.optimizer.keys():
+        names = ["name"]
+    if names:
+        raise Incompatible(
+            f"The task's optimizer has changed ({changed[names[0]]}), so it cannot use the saved optimizer state. "
+            "Undo the change, or start a new run from these weights with `weft run TASK --init-from RUN`."
+        )
+
+
+def schedule_notes(adopted: set[str], record: RunRecord, facts: Facts, found: NewestCheckpoint) -> list[str]:
+    """Describe what happens to the learning rate of the first parameter group."""
+    is_adopted = "lr" in adopted or SCHEDULER in adopted
+    if facts.schedule_metric:
+        start = "the task's" if "lr" in adopted else "the current"
+        return [f"ReduceLROnPlateau starts again from {start} learning rate."] if is_adopted else []
+
+    lr = facts.optimizer.resumed_lr
+    rate = ""
+    if lr is not None and found.lr is not None and not math.isclose(lr, found.lr, rel_tol=1e-6):
+        if not is_adopted:
+            return [f"The checkpoint's learning rate, {found.lr:.4g}, overrides the task's {lr:.4g}."]
+        rate = f" The learning rate changes from {found.lr:.4g} to {lr:.4g}."
+    if SCHEDULER not in adopted:
+        return []
+    if not record.scheduler:
+        return [f"The task no longer has a scheduler.{rate}"]
+    name = record.scheduler.split()[0]
+    return [f"{name} is rebuilt for {record.steps:,} steps, and continues at step {found.step:,}.{rate}"]

@@ -1,0 +1,303 @@
+"""Extended runs, changed hyperparameters and --init-from, compared with a plain PyTorch loop."""
+
+import json
+import shutil
+import subprocess
+from dataclasses import dataclass
+
+import pytest
+import torch
+from tests.support.command_line import weft_command
+from tests.support.reference import Regression, distance
+from tests.support.training import EQUAL, table_row
+from torch.optim import lr_scheduler
+
+import weft
+from weft.errors import CheckpointError, ConfigError, Incompatible, RunFolderError
+from weft.finished_run.difference import final_parameters
+from weft.storage.run_folder import RunFolder
+from weft.testing import kill, raise_error
+
+JOB = {"cluster": "inprocess", "dtype": "float64", "batch": 16}
+SCHEDULES = {
+    "none": lambda optimizer, steps: None,
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "linear": lambda optimizer, steps: lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps),
+    "one-cycle": lambda optimizer, steps: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=steps),
+    "plateau": lambda optimizer, steps: lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.99),
+}
+
+
+@dataclass
+class FullBatch(weft.Task):
+    """Every batch is the whole training set, so the reference needs nothing from Weft."""
+
+    lr: float = 0.05
+    momentum: float = 0.9
+    decay: float = 0.0
+    scheduler: str = "none"
+    width: int = 8
+
+    def model(self):
+        torch.manual_seed(0)
+        return torch.nn.Sequential(torch.nn.Linear(3, self.width), torch.nn.Tanh(), torch.nn.Linear(self.width, 2))
+
+    def data(self):
+        x = torch.randn(16, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+        return list(x), list(x)
+
+    def loss(self, model, batch):
+        return (model(batch) - batch[:, :2].sin()).pow(2).mean()
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=self.lr, momentum=self.momentum, weight_decay=self.decay)
+
+    def schedule(self, optimizer, total_steps):
+        return SCHEDULES[self.scheduler](optimizer, total_steps)
+
+
+def reference(*phases):
+    """Train through phases of (task, first step, total steps). One that starts after step 0 keeps the momentum."""
+    model = FullBatch().model().double()
+    batch = torch.stack(FullBatch().data()[0])
+    state = None
+    for task, first, total in phases:
+        optimizer = task.optimizer(list(model.parameters()))
+        schedule = task.schedule(optimizer, total)
+        if first:
+            optimizer.state = state
+        for step in range(total):
+            optimizer.zero_grad()
+            if step >= first:
+                task.loss(model, batch).backward()
+            optimizer.step()
+            if schedule is not None:
+                schedule.step()
+        state = optimizer.state
+    return model.state_dict()
+
+
+def notes_of(run):
+    return " ".join(json.loads((run / "plan.json").read_text())["notes"])
+
+
+#: Patterns that equal one process under SGD without momentum.
+PATTERNS = [
+    table_row(name, "full", {"pattern": pattern, "cluster": cluster, "workers": 2}, cluster=cluster)
+    for name, pattern, cluster in [
+        ("allreduce", weft.AllReduce(), "local"),
+        ("localsgd", weft.LocalSGD(every=1), "inprocess"),
+        ("gossip", weft.Gossip(), "inprocess"),
+        ("federated", weft.Federated(clients=2), "inprocess"),
+        ("ps", weft.ParameterServer(servers=2), "inprocess"),
+        ("sharded", weft.Sharded(), "local"),
+        ("pipeline", weft.Pipeline(), "local"),
+    ]
+]
+
+
+class Constant(Regression):
+    def schedule(self, optimizer, total_steps):
+        return None
+
+
+@pytest.mark.ci
+@pytest.mark.multiprocess
+def test_100_steps_extended_by_100_are_bit_equal_to_200(tmp_path):
+    weft.run(Constant("adamw"), workers=2, steps=200, run_dir=tmp_path / "whole")
+    weft.run(Constant("adamw"), workers=2, steps=100, run_dir=tmp_path / "run")
+    result = weft.resume(tmp_path / "run", task=Constant("adamw"), steps=200)
+    assert (result.resumed_at, result.steps) == (100, 200)
+    assert distance(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "whole")) == 0
+
+
+@pytest.mark.parametrize("settings", PATTERNS)
+def test_every_pattern_starts_from_another_run_and_adopts_changes(tmp_path, settings):
+    before = FullBatch(momentum=0, scheduler="cosine")
+    after = FullBatch(momentum=0, scheduler="cosine", lr=0.2, decay=0.1)
+    weft.run(FullBatch(), **JOB, steps=3, run_dir=tmp_path / "parent")
+    weft.run(before, **JOB | settings, steps=4, init_from=tmp_path / "parent", run_dir=tmp_path / "run")
+    shutil.rmtree(tmp_path / "parent")
+    weft.resume(tmp_path / "run", task=after, epochs=9)
+    expected = reference((FullBatch(), 0, 3), (before, 0, 4), (after, 4, 9))
+    assert distance(final_parameters(tmp_path / "run"), expected) < EQUAL
+    assert RunFolder(tmp_path / "run").origin().record.parent == str(tmp_path / "parent/checkpoints/step-00000003")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("before", "after", "note"),
+    [
+        (FullBatch(), FullBatch(momentum=0.5), "momentum 0.9 -> 0.5"),
+        (FullBatch(scheduler="linear"), FullBatch(scheduler="linear"), "changes from 0 to 0.03."),
+        (FullBatch(scheduler="one-cycle"), FullBatch(scheduler="one-cycle"), "OneCycleLR is rebuilt for 10 steps"),
+        (FullBatch(scheduler="cosine"), FullBatch(), "no longer has a scheduler"),
+        (FullBatch(), FullBatch(scheduler="cosine"), "continues at step 4"),
+    ],
+    ids=["momentum", "lambda", "one-cycle", "removed", "added"],
+)
+def test_changes_survive_a_failure_before_the_next_checkpoint(tmp_path, before, after, note):
+    weft.run(before, **JOB, steps=4, save_every=0, restarts=0, run_dir=tmp_path)
+    with pytest.raises(weft.MemberFailed):
+        weft.resume(tmp_path, task=after, steps=10, faults=[raise_error(rank=0, step=6)])
+    assert note in notes_of(tmp_path)
+    assert RunFolder(tmp_path).result() is None
+    weft.resume(tmp_path, task=after)
+    assert distance(final_parameters(tmp_path), reference((before, 0, 4), (after, 4, 10))) < EQUAL
+
+
+@pytest.mark.full
+def test_a_reduced_learning_rate_stays_until_the_user_changes_it(tmp_path):
+    weft.run(FullBatch(scheduler="plateau"), **JOB, steps=4, eval_every=2, run_dir=tmp_path)  # reduces it at step 4
+    weft.resume(tmp_path, task=FullBatch(scheduler="plateau", decay=0.1), steps=6)
+    weft.resume(tmp_path, task=FullBatch(scheduler="plateau", lr=0.2), steps=10)  # forgets the best loss
+    weft.resume(tmp_path, task=FullBatch(scheduler="plateau", lr=0.2), steps=12)
+    phases = [(FullBatch(lr=0.005, decay=0.1), 4, 6), (FullBatch(lr=0.2), 6, 10), (FullBatch(lr=0.02), 10, 12)]
+    assert distance(final_parameters(tmp_path), reference((FullBatch(), 0, 4), *phases)) < EQUAL
+
+
+SOURCE = """
+from tests.laws.test_continuing import FullBatch
+
+class Mine(FullBatch):
+    def __init__(self, lr: float = 0.05, momentum: float = 0.9, scale: float = 1.0, hf_token: str = "hunter2"):
+        super().__init__(lr, momentum, decay=0.0)
+        self.scale = scale
+
+    def loss(self, model, batch):
+        return self.scale * super().loss(model, batch)
+"""
+
+
+@pytest.fixture
+def source(tmp_path):
+    path = tmp_path / "mine.py"
+    path.write_text(SOURCE)
+    return path
+
+
+def interrupt(source, run):
+    with pytest.raises(weft.MemberFailed):
+        weft.run(f"{source}:Mine", **JOB, steps=8, save_every=4, run_dir=run, faults=[raise_error(rank=0, step=7)])
+
+
+@pytest.mark.ci
+def test_resume_applies_an_edited_file_and_task_options(tmp_path, source):
+    run = tmp_path / "run"
+    interrupt(source, run)
+    source.write_text(SOURCE.replace("0.05", "0.2"))
+    done = weft_command("resume", str(run))
+    assert "lr 0.05 -> 0.2" in done.stdout
+    assert "was repeated" not in done.stdout + done.stderr
+    assert weft_command("resume", str(run), "--steps", "12", "-t", "momentum=0.5").returncode == 0
+    expected = reference((FullBatch(), 0, 4), (FullBatch(lr=0.2), 4, 8), (FullBatch(lr=0.2, momentum=0.5), 8, 12))
+    assert distance(final_parameters(run), expected) < EQUAL
+
+
+@pytest.mark.full
+def test_a_restarted_job_keeps_its_hyperparameters(tmp_path, source, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    url = f"file://{tmp_path}/bucket"  # a repeated command continues a run in a bucket
+    interrupt(source, url)
+    source.write_text(SOURCE.replace("0.05", "0.2").replace("1.0", "3.0").replace("decay=0.0", "decay=0.1"))
+    assert weft.run(f"{source}:Mine", **JOB, steps=8, save_every=4, run_dir=url).resumed_at == 4
+    assert distance(final_parameters(url), reference((FullBatch(), 0, 8))) < EQUAL
+
+    weft.resume(url, steps=10, task_options={"scale": 1})
+    weft.run(FullBatch(), **JOB, steps=2, init_from=url, run_dir=tmp_path / "child")
+    expected = reference((FullBatch(), 0, 8), (FullBatch(lr=0.2, decay=0.1), 8, 10), (FullBatch(), 0, 2))
+    assert distance(final_parameters(tmp_path / "child"), expected) < EQUAL
+
+
+@pytest.mark.full
+def test_a_run_without_a_record_says_which_learning_rate_applies(tmp_path, source):
+    run = tmp_path / "run"
+    interrupt(source, run)
+    (run / "origin.json").unlink()
+    source.write_text(SOURCE.replace("0.05", "0.2"))
+    weft.resume(run)
+    assert "learning rate, 0.05, overrides the task's 0.2" in notes_of(run)
+    weft.resume(run, steps=10, task_options={"lr": 0.1})
+    assert distance(final_parameters(run), reference((FullBatch(), 0, 8), (FullBatch(lr=0.1), 8, 10))) < EQUAL
+
+
+@pytest.mark.multiprocess
+def test_the_record_has_all_options_and_the_users_commit(tmp_path, source):
+    def git(*args):
+        command = ["git", "-c", "user.name=u", "-c", "user.email=u@example.invalid", *args]
+        return subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).strip()
+
+    git("init", "-b", "mine")
+    git("add", "mine.py")
+    git("commit", "-m", "first")
+    folder = RunFolder(tmp_path / "run")
+    weft.run(f"{source}:Mine", **JOB, task_options={"scale": "2"}, steps=1, run_dir=folder.path)
+    record = folder.origin().record
+    assert record.task_options == {"lr": 0.05, "momentum": 0.9, "scale": 2.0, "hf_token": "***"}
+    assert (record.code.git_commit, record.code.git_branch) == (git("rev-parse", "HEAD"), "mine")
+    assert not record.code.git_dirty
+
+    source.write_text(SOURCE + "# edited\n")
+    weft.resume(folder.path, steps=2)
+    assert folder.origin().record.code.git_dirty
+    assert folder.origin().record.code.source_hash != record.code.source_hash
+
+
+@pytest.mark.full
+def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
+    class WithAdam(FullBatch):
+        def optimizer(self, params):
+            return torch.optim.Adam(params)
+
+    run = tmp_path / "run"
+    weft.run(FullBatch(), **JOB, steps=4, run_dir=run, checkpoint_copy=tmp_path / "copy")
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*.json")}
+    for error, text, arguments in [
+        (RunFolderError, "larger total with --steps", {}),
+        (RunFolderError, "larger total with --steps", {"epochs": 4}),
+        (ConfigError, "already completed 4 steps", {"steps": 2}),
+        (ConfigError, "task instance", {"steps": 8, "task_options": {"lr": 1}}),
+        (CheckpointError, "different model", {"steps": 8, "task": FullBatch(width=4)}),
+        (Incompatible, "SGD -> Adam", {"steps": 8, "task": WithAdam()}),
+    ]:
+        with pytest.raises(error, match=text):
+            weft.resume(run, **{"task": FullBatch()} | arguments)
+    assert {path: path.read_bytes() for path in tmp_path.rglob("*.json")} == before
+    weft.resume(run, task=FullBatch(), steps=6)
+    assert RunFolder(tmp_path / "copy").result()["steps"] == 6
+
+
+@pytest.mark.full
+def test_a_run_that_stopped_early_needs_another_rule(tmp_path):
+    weft.run(FullBatch(), **JOB, steps=9, eval_every=1, stop_early="loss:min_delta=9", run_dir=tmp_path)
+    with pytest.raises(RunFolderError, match="more patience"):
+        weft.resume(tmp_path, task=FullBatch(), steps=20)
+    assert not weft.resume(tmp_path, task=FullBatch(), stop_early="").ended_early
+    assert distance(final_parameters(tmp_path), reference((FullBatch(), 0, 9))) < EQUAL
+
+
+@pytest.mark.full
+def test_a_private_run_cannot_be_extended(tmp_path):
+    options = {"clients": 4, "rounds": 1, "privacy": {"level": "client", "epsilon": 3, "delta": 1e-3, "clip": 1}}
+    weft.run(FullBatch(), "federated", **JOB, pattern_options=options, run_dir=tmp_path)
+    for arguments in ({"steps": 5}, {"pattern_options": {"rounds": 5}}):
+        with pytest.raises(RunFolderError, match="differential privacy"):
+            weft.resume(tmp_path, task=FullBatch(), **arguments)
+
+
+@pytest.mark.multiprocess
+def test_a_restart_has_the_initial_weights_after_the_parent_is_deleted(tmp_path):
+    class DeleteParent(weft.Observer):
+        def on_plan(self, plan):
+            shutil.rmtree(tmp_path / "parent")
+
+    weft.run(FullBatch(), **JOB, steps=4, save_every=2, run_dir=tmp_path / "parent")
+    job = JOB | {"steps": 4, "init_from": tmp_path / "parent/checkpoints/step-00000002", "run_dir": tmp_path / "run"}
+    with pytest.raises(CheckpointError, match="different model"):
+        weft.run(FullBatch(width=4), **job)
+    assert not (tmp_path / "run").exists()
+
+    job |= {"cluster": "local", "workers": 2, "save_every": 0, "restarts": 1}
+    weft.run(FullBatch(), **job, faults=[kill(rank=1, step=3)], observer=DeleteParent())
+    expected = reference((FullBatch(), 0, 2), (FullBatch(), 0, 4))
+    assert distance(final_parameters(tmp_path / "run"), expected) < EQUAL
