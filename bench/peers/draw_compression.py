@@ -31,7 +31,7 @@ def main() -> None:
         each = list(zip(*gaps))
         right.plot(steps, [statistics.mean(at) for at in each], color=colour, linewidth=1.6)
         right.fill_between(steps, [min(at) for at in each], [max(at) for at in each], color=colour, alpha=0.15, lw=0)
-    left.set(xlabel="step", ylabel="held-out loss, nats per byte", title=f"codelm small, mean of {len(base)} seeds")
+    left.set(xlabel="step", ylabel="validation loss, nats per byte", title=f"codelm small, mean of {len(base)} seeds")
     left.legend(frameon=False, fontsize=9)
     right.axhline(0, color="#222222", linewidth=0.8)
     right.set(xlabel="step", ylabel="%", title="Above the uncompressed run of the same seed")

@@ -15,8 +15,8 @@ from matplotlib import pyplot as plt  # noqa: E402
 
 COLOURS = ("#1f77b4", "#ff7f0e", "#2ca02c")
 PANELS = {
-    "25MB": ("pushed and read, GB/s", 2 * 25 * 2**20 / 1e9, "25 MB at a time"),
-    "4KB": ("pushes and reads a second", 1.0, "4 KB at a time"),
+    "25MB": ("pushed and pulled, GB/s", 2 * 25 * 2**20 / 1e9, "25 MB gradients"),
+    "4KB": ("pushes and pulls per second", 1.0, "4 KB gradients"),
 }
 
 

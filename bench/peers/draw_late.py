@@ -16,7 +16,7 @@ COLOURS = {"none": "#d62728", "rate": "#ff7f0e", "dc": "#1f77b4", "ahead": "#2ca
 CORRECTIONS = {"ahead": "rate, ahead=0.75, patience=1, start=100"}
 STYLES = {"staleness4": "-", "async": "--"}
 BOUNDS = {"staleness4": "staleness=4", "async": "staleness=none"}
-UNITS = {"accuracy": "held-out accuracy", "loss": "held-out loss, nats per byte"}
+UNITS = {"accuracy": "validation accuracy", "loss": "validation loss, nats per byte"}
 
 
 def main() -> None:
@@ -33,8 +33,7 @@ def main() -> None:
         axes.set(xlabel="step", ylabel=UNITS[data["metrics"][task]], title=task)
         axes.grid(visible=True, color="#e5e5e5", linewidth=0.6)
         axes.spines[["top", "right"]].set_visible(False)
-    lines, labels = panels[0][0].get_legend_handles_labels()
-    figure.legend(lines, labels, loc="outside lower center", ncols=4, frameon=False, fontsize=9)
+        axes.legend(frameon=False, fontsize=9)
     figure.savefig(sys.argv[2], metadata={"Date": None})
 
 

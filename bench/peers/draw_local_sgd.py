@@ -24,14 +24,14 @@ def main() -> None:
         if name in data["times"]:
             right.plot([b / 1e6 for b in data["links"]], data["times"][name], style, color=colour, linewidth=1.6)
     left.axhline(data["target"], color="#999999", linewidth=0.8, linestyle=":")
-    left.set(xlabel="step", ylabel=f"held-out loss, {data['unit']}", title="Each step: allreduce learns most")
+    left.set(xlabel="step", ylabel=f"validation loss, {data['unit']}", title="codelm tiny, 2 workers")
     left.legend(frameon=False, fontsize=9)
     right.set(
         xscale="log",
         yscale="log",
         xlabel="link, Mbit/s",
         ylabel="seconds",
-        title=f"Time to {data['target']:.2f} (dotted at the left): on slow links, fewer meetings win",
+        title=f"Computed time to a loss of {data['target']:.2f} (dotted line)",
     )
     for axes in (left, right):
         axes.grid(visible=True, color="#e5e5e5", linewidth=0.6)

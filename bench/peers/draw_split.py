@@ -42,7 +42,7 @@ def draw_memory(axes: Any, found: dict[str, list[dict[str, Any]]]) -> None:
         below = 0.0
         planned = runs[0]["predicted"]
         parts = {what: planned.get(what, 0) for what in PURPOSES}
-        parts["activations, and room for gathering"] = sum(planned.values()) - sum(parts.values())
+        parts["activations and buffers"] = sum(planned.values()) - sum(parts.values())
         for what, nbytes in parts.items():
             axes.bar(
                 k, nbytes / 1e6, 0.6, bottom=below, color=PURPOSES.get(what, OTHER), label=what if k == 0 else None
@@ -51,7 +51,7 @@ def draw_memory(axes: Any, found: dict[str, list[dict[str, Any]]]) -> None:
         peak = statistics.median(run["peak_bytes"] for run in runs) / 1e6
         axes.plot(k, peak, **MEASURED, label="measured" if k == 0 else None)
     names = ["one worker" if name == "allreduce" else f"{name}, 4" for name in found]
-    axes.set(ylabel="MB of one worker", title="codelm large: what a worker holds")
+    axes.set(ylabel="MB per worker", title="codelm large: predicted and measured memory")
     axes.set_xticks(range(len(names)), names)
     axes.legend(frameon=False, fontsize=9, loc="upper right")
     axes.grid(visible=True, axis="y", color="#e5e5e5", linewidth=0.6)
@@ -62,21 +62,22 @@ def draw_steps(axes: Any, found: dict[str, dict[str, list[dict[str, Any]]]]) -> 
     """Plot the measured step times as bars, and any predicted times as diamonds."""
     width = 0.16
     for k, (name, colour) in enumerate(COLOURS.items()):
+        legend = "allreduce" if name == "2 copies" else name
         for place, each in enumerate(found.values()):
             if name not in each:
                 continue
             at = place + (k - 2) * width
             measured = statistics.median(run["step_s"] for run in each[name])
-            axes.bar(at, measured, 0.9 * width, color=colour, label=name if place == 0 else None)
+            axes.bar(at, measured, 0.9 * width, color=colour, label=legend if place == 0 else None)
             if planned := statistics.median(run["predicted_s"] for run in each[name]):
-                label = "as planned" if place == 0 and name == "sharded" else None
+                label = "predicted" if place == 0 and name == "sharded" else None
                 axes.plot(at, planned, **MEASURED, label=label, markerfacecolor="white")
     axes.set_yscale("log")
     axes.yaxis.set_major_formatter(plt.FuncFormatter(lambda value, _: f"{value:g}"))
     axes.yaxis.set_minor_formatter(
         plt.FuncFormatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else "")
     )
-    axes.set(ylabel="seconds a step", title="codelm medium, 2 workers: a step, by their link")
+    axes.set(ylabel="seconds per step", title="codelm medium, 2 workers: measured step time")
     axes.set_xticks(range(len(found)), list(found))
     axes.legend(frameon=False, fontsize=9)
     axes.grid(visible=True, axis="y", color="#e5e5e5", linewidth=0.6)
