@@ -120,6 +120,10 @@ class TicksPayload(TypedDict):
     loss_steps: NotRequired[list[int]]  # the steps of those losses, if the log has merged events (also "loss" events)
     own_loss: NotRequired[Losses]
     own_weight: NotRequired[list[float]]
+    #: The first parameter group's learning rate in the last n steps, as (n, rates). A constant rate is listed once, and
+    #: an unknown one is None. Only the leading process sends it.
+    lr: NotRequired[tuple[int, list[float | None]]]
+    group_lrs: NotRequired[list[float | None]]  # the rates of all groups in step ``last``, if they differ
     examples: float  # of all ranks
     compute_s: float
     exchange_s: float
@@ -511,6 +515,16 @@ def losses_of(event: Event) -> Iterator[tuple[int, float]]:
         steps = event.values.get("loss_steps") or itertools.count(event.values["first"])
         for step, loss in zip(steps, event.values.get("loss", ())):
             yield step, number(loss)
+
+
+def learning_rates_of(event: Event) -> Iterator[tuple[int, float]]:
+    """Yield (step, learning rate of the first parameter group) for each step whose rate ``event`` reports."""
+    if event.kind == "ticks" and "lr" in event.values:
+        count, rates = event.values["lr"]
+        end = event.values["last"] + 1
+        for step, rate in zip(range(end - count, end), itertools.cycle(rates)):
+            if rate is not None:
+                yield step, rate
 
 
 class LossAggregator:

@@ -71,12 +71,12 @@ def test_tensorboard_drops_repeated_steps(launches: list[list[Event]], expected:
 
     first = tick(1.0, 0, 1, [1.0, 2.0, 3.0, 4.0, None, 6.0])
     for number, events in enumerate([[first, *launches[0]], *launches[1:]]):
-        writer = TensorBoardWriter(tmp_path, Config(task=TaskRef(name="made"), pattern="allreduce"))
+        writer = TensorBoardWriter(RunFolder(tmp_path), Config(task=TaskRef(name="made"), pattern="allreduce"))
         writer.on_plan(make_plan(1, 40))
         for each in [event("plan", 0.0), *events]:
             writer.on_event(each)
         writer.close()
-        (written,) = tmp_path.glob("events.*")
+        (written,) = tmp_path.glob("tensorboard/events.*")
         written.rename(tmp_path / f"{number}.tfevents")  # files of the same second have no reliable order
     loaded = EventAccumulator(str(tmp_path), tensor_size_guidance={"scalars": 0}).Reload().Tensors("train/loss")
     assert [(each.step, each.tensor_proto.float_val[0]) for each in loaded] == list(enumerate(expected, 1))
@@ -162,7 +162,7 @@ def test_a_missing_extra_says_what_to_install(
 ) -> None:
     monkeypatch.setitem(sys.modules, missing, None)
     monkeypatch.delitem(sys.modules, "weft.report.prometheus", raising=False)
-    with pytest.raises(ConfigError, match=rf"pip install 'weft\[{extra}\]'"):
+    with pytest.raises(ConfigError, match=f"pip install .*{extra}"):
         weft.run("digits-mlp", cluster="inprocess", steps=2, run_dir=tmp_path / "run", **settings)
     assert not (tmp_path / "run").exists()
 

@@ -31,8 +31,13 @@ from weft.report.history import History
 from weft.report.redaction import Redaction
 from weft.report.trackers import trackers_of, upload, upload_process
 from weft.report.trackers.scalars import ScalarRow
-from weft.storage.run_folder import PLAN
+from weft.scripts.request import ScriptRequest
+from weft.scripts.script_version import script_version
+from weft.scripts.spec import ScriptSpec
+from weft.storage.run_folder import PLAN, RunFolder
 from weft.testing import raise_error
+from weft.tools.comparison.folder import SAVED
+from weft.tools.tuning.storage import LOCKS
 
 ALL = "wandb,mlflow,tensorboard"
 SECRET = "hf_not-to-be-seen"
@@ -99,6 +104,88 @@ def test_a_run_that_fails_and_is_resumed_is_one_run_with_the_same_numbers_in_all
         assert "Completed all 30 steps" in store.report
     assert [store.settings["task_options.lr"] for store in (mlflow, wandb, board)] == ["0.02", 0.02, "0.02"]
     assert (mlflow.settings["keep"], mlflow.tags["resumed.keep"], wandb.settings["keep"]) == ("3", "5", 5)
+    # A built-in task is in no repository of the user's.
+    assert not [tag for tag in mlflow.tags if tag.startswith(("mlflow.source.git", "weft.group"))]
+    assert wandb.tags == {"name": "run", "group": "", "commit": ""}
+
+
+TASK = f"""
+import torch, weft
+
+class Line(weft.Task):
+    def __init__(self, lr: float = 0.01, hf_token: str = "{SECRET}"):
+        self.lr = lr
+
+    def model(self):
+        return torch.nn.Linear(4, 1)
+
+    def data(self):
+        pairs = [(x, x[:1]) for x in torch.randn(320, 4)]
+        return pairs[:256], pairs[256:]
+
+    def loss(self, model, batch):
+        return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=self.lr)
+"""
+
+
+def commit_file(path: Path, source: str) -> str:
+    """Create a repository that holds one file, and return its commit."""
+    path.parent.mkdir()
+    path.write_text(source)
+    git = ["git", "-c", "user.name=u", "-c", "user.email=u@example.invalid"]
+    for command in ("init -b my-branch", "add .", "commit --no-gpg-sign -m first", "rev-parse HEAD"):
+        output = subprocess.check_output([*git, *command.split()], cwd=path.parent, text=True, timeout=60)
+    return output.strip()
+
+
+@pytest.mark.multiprocess
+def test_trackers_get_the_record_and_follow_an_extended_run(tmp_path: Path) -> None:
+    file = tmp_path / "project" / "tracked_line.py"
+    commit = commit_file(file, TASK)
+    run_dir = tmp_path / "study" / "trial-0003"
+    run_dir.with_name(LOCKS).mkdir(parents=True)
+    parent = weft.run(str(file), steps=1, run_dir=tmp_path / "parent")
+    weft.run(str(file), steps=3, track=ALL, run_dir=run_dir, init_from=parent.run_dir)
+    weft.resume(run_dir, steps=5, task_options={"lr": 0.002})
+
+    mlflow, wandb, board = read_mlflow(tmp_path / "mlruns"), read_wandb(tmp_path), read_tensorboard(run_dir)
+    assert (mlflow.status, wandb.status, len(wandb.ids)) == ("FINISHED", 0, 1)
+    git_tags = {tag: value for tag, value in mlflow.tags.items() if tag.startswith("mlflow.source.git")}
+    assert git_tags == {"mlflow.source.git.commit": commit, "mlflow.source.git.branch": "my-branch"}
+    assert (mlflow.tags["mlflow.runName"], mlflow.tags["weft.group"]) == ("study/trial-0003", "study")
+    assert wandb.tags == {"name": "study/trial-0003", "group": "study", "commit": commit}
+    for store in (mlflow, wandb, board):
+        assert store.curves["train/lr"] == list(enumerate(map(pytest.approx, [0.01] * 3 + [0.002] * 2), 1))
+        assert (store.settings["code.git_commit"], store.settings["optimizer.name"]) == (commit, "SGD")
+        assert store.settings["code.source_hash"]
+        assert store.settings["parent"].startswith(str(parent.run_dir))
+        assert store.settings["task_options.hf_token"] == "***"
+        assert SECRET not in store.report
+    for name, before, after in [("task_options.lr", 0.01, 0.002), ("optimizer.lr", 0.01, 0.002), ("steps", 3, 5)]:
+        assert (mlflow.settings[name], mlflow.tags[f"resumed.{name}"]) == (str(before), str(after))
+        assert (wandb.settings[name], board.settings[name]) == (after, str(after))
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("launcher", ["", "-m weft launch --workers 1"])
+def test_a_script_has_a_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str) -> None:
+    file = tmp_path / "project" / "train.py"
+    commit = commit_file(file, "import torch, weft\nweft.attach().prepare(torch.nn.Linear(2, 1))")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("WEFT_RUN_DIR", "run")
+    subprocess.run([sys.executable, *launcher.split(), "project/train.py", "--token", SECRET], check=True, timeout=200)
+    record = RunFolder.open("run").origin().record
+    assert (record.code.file, record.code.git_commit, record.code.git_dirty) == (str(file), commit, False)
+    assert record.task_options["token"] == "***"
+    assert SECRET not in str(record)
+
+    as_module = ScriptSpec(command=["project.train"], is_module=True, request=ScriptRequest(), workers=1)
+    assert script_version(as_module) == record.code
+    file.write_text("pass")
+    assert script_version(as_module).source_hash != record.code.source_hash
 
 
 def own_loop() -> list[Event]:
@@ -121,12 +208,14 @@ def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> 
     folder = make_folder(tmp_path / "run", own_loop(), workers=1, task=task, track=ALL)
     plan = msgspec.structs.replace(make_plan(1, 0), epochs=None)
     folder.write(PLAN, plan)
+    (tmp_path / SAVED).touch()  # the run is part of a comparison
     with folder.locked(), exported(folder.config(), folder, SilentObserver()) as observers:
         observers.on_plan(plan)
         for each in own_loop():
             observers.on_event(each)
     mlflow, wandb, board = read_mlflow(tmp_path / "mlruns"), read_wandb(tmp_path), read_tensorboard(folder.path)
     assert (mlflow.status, wandb.status) == ("KILLED", 255)
+    assert mlflow.tags["weft.group"] == wandb.tags["group"] == tmp_path.name
     for store in (mlflow, wandb, board):
         assert store.curves["loss"] == [(1, 0.25), (2, 0.5), (3, 0.75)]
         assert store.curves["val/top_1" if store is mlflow else "val/top@1"][-1] == (3, 0.375)
@@ -211,8 +300,8 @@ def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest
     ("verb", "track", "said"),
     [
         ("run", "wandb,mlfow", "Did you mean 'mlflow'?"),
-        ("run", "wandb", "'weft[wandb]'"),
-        ("explain", "wandb", "'weft[wandb]'"),
+        ("run", "wandb", "pip install wandb"),
+        ("explain", "wandb", "pip install wandb"),
     ],
 )
 def test_refused_before_any_work(

@@ -83,6 +83,8 @@ def read_wandb(place: Path) -> Stored:
                 case "run":
                     found.ids.add(record.run.run_id)
                     found.project = record.run.project
+                    run = record.run
+                    found.tags = {"name": run.display_name, "group": run.run_group, "commit": run.git.commit}
                 case "config":
                     found.settings |= plain(record.config.update)
                 case "history":

@@ -123,6 +123,18 @@ class StepReport:
     balance: Rebalancing | None = None  # set when the local batch sizes change
     memory: tuple[int, int] | None = None  # (peak bytes in the first steps, bytes held between steps)
     staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
+    learning_rates: list[float] = field(default_factory=list)  # by parameter group; empty if unknown
+
+    def record_rates(self, *optimizers: torch.optim.Optimizer) -> None:
+        """Record the step's learning rates, unless that is already done. Call this before the scheduler steps."""
+        if self.learning_rates:
+            return
+        try:
+            rates = [group["lr"] for optimizer in optimizers for group in optimizer.param_groups]
+            if all(getattr(rate, "is_cpu", True) for rate in rates):  # reading a GPU's tensor would wait for the GPU
+                self.learning_rates = list(map(float, rates))
+        except (KeyError, TypeError, ValueError, RuntimeError):
+            pass  # the optimizer has no scalar rate, like Adafactor with lr=None
 
 
 class LeadershipLost(Exception):

@@ -20,7 +20,8 @@ def merge(earlier: Event, later: Event) -> Event:
 
     Amounts are summed, and other values are the later ones. Losses are never averaged, because a resume compares them.
     """
-    before = earlier.values
+    # Learning rates belong to an event's last steps.
+    before = {key: value for key, value in earlier.values.items() if key not in ("lr", "group_lrs")}
     # The "loss" events already combine the local losses.
     values = {key: value for key, value in (before | later.values).items() if key not in ("own_loss", "own_weight")}
     if later.kind in ("ticks", "loss"):

@@ -15,7 +15,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers import UPLOADED, check_trackers, trackers_of
 from weft.report.trackers.upload_process import Uploads
-from weft.storage.run_folder import SPANS, TENSORBOARD, TRACE, RunFolder
+from weft.storage.run_folder import SPANS, TRACE, RunFolder
 from weft.utils.safe_text import sanitize
 from weft.utils.tracebacks import PACKAGE
 
@@ -147,7 +147,7 @@ def exported(config: Config, folder: RunFolder, main: Observer) -> Iterator[Obse
         if "tensorboard" in trackers:
             from weft.report.trackers.tensorboard import TensorBoardWriter
 
-            exporters.append(TensorBoardWriter(folder.path / TENSORBOARD, config))
+            exporters.append(TensorBoardWriter(folder, config))
         if config.trace:
             from weft.report.trace import TraceWriter
 

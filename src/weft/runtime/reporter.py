@@ -37,6 +37,16 @@ def sum_reports(reports: list[StepReport]) -> dict[str, float]:
     return {name: float(sum(getattr(report, name) for report in reports)) for name in SUMS}
 
 
+def summarize_rates(reports: list[StepReport]) -> dict[str, Any]:
+    """Return the learning rates of a "ticks" event. Six significant digits keep the log small."""
+    rates = [float(f"{report.learning_rates[0]:.6g}") if report.learning_rates else None for report in reports]
+    values: dict[str, Any] = {"lr": [len(rates), rates if len(set(rates)) > 1 else rates[:1]]}
+    groups = reports[-1].learning_rates
+    if len(set(groups)) > 1:
+        values["group_lrs"] = [float(f"{rate:.6g}") for rate in groups]
+    return values
+
+
 class Reporter:
     """Sends a process's events to the driver, and batches the statistics of consecutive steps into one message."""
 
@@ -108,6 +118,8 @@ class Reporter:
                 sent.update(r.sent)
             if sent:
                 values["sent"] = dict(sent)
+            if self.leads:
+                values |= summarize_rates(reports)
             values |= sum_reports(reports)
             self.send("ticks", first=min(self._first, self.step), last=self.step, **values)
         self._flushed_s = self.clock()

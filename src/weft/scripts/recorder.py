@@ -24,10 +24,11 @@ from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint
-from weft.runtime.reporter import TICK_S, USAGE_S, sum_reports
+from weft.runtime.reporter import TICK_S, USAGE_S, sum_reports, summarize_rates
 from weft.scripts.process import Process
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_log import Begin, ScriptLog, Warnings
+from weft.scripts.script_version import script_version
 from weft.scripts.spec import say
 from weft.storage.run_folder import RunFolder
 
@@ -60,7 +61,7 @@ class Recorder:
         if self.rank == 0:
             check_trackers(config)
         if self.rank == 0 and process.handle is None:
-            self._log = ScriptLog(folder, Warnings())
+            self._log = ScriptLog(folder, Warnings(), script_version(None))
             self._send = self._log.on_message
 
     def prepared(self, facts: Facts, batch: int, transport: str, start: str = "over", remark: str = "") -> None:
@@ -159,7 +160,8 @@ class Recorder:
     def flush(self) -> None:
         reports, self._reports, self._ticked = self._reports, [], time.monotonic()
         if reports:
-            self.emit("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports))
+            rates = summarize_rates(reports) if self.rank == 0 else {}
+            self.emit("ticks", first=self.step - len(reports) + 1, last=self.step, **sum_reports(reports), **rates)
             if self._ticked - self._sampled >= USAGE_S:
                 self._sampled = self._ticked
                 self.emit("usage", **self._usage.sample())

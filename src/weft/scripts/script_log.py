@@ -22,11 +22,15 @@ from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
 from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.exporters import Observer, SilentObserver, exported
+from weft.report.redaction import Redaction
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
+from weft.report.trackers.settings import given_options
 from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import say
-from weft.storage.run_folder import PLAN, RESULT, RunFolder
+from weft.storage.run_folder import ORIGIN, PLAN, RESULT, RunFolder
+from weft.utils.run_origin import Origin
+from weft.utils.run_record import CodeVersion, RunRecord
 
 DIVERGED = (
     "The workers' parameters differ, although DistributedDataParallel should keep them equal. Look for a backward "
@@ -61,12 +65,13 @@ class ScriptLog(RunLog):
         result: The result, after ``close`` without an error.
     """
 
-    def __init__(self, folder: RunFolder, observer: Observer) -> None:
+    def __init__(self, folder: RunFolder, observer: Observer, code: CodeVersion | None = None) -> None:
         super().__init__(folder, observer, RunTotals(0))
         self.begin: Begin | None = None
         self.result: RunResult | None = None
         self._main, self._exporters = observer, contextlib.ExitStack()
         self._early: list[Event] | None = []
+        self._code = code or CodeVersion()
         self._offset = 0
         self._checksums: dict[tuple[int, int], float] = {}
         self._started_s = time.monotonic()
@@ -103,6 +108,8 @@ class ScriptLog(RunLog):
         (folder.path / RESULT).unlink(missing_ok=True)
         folder.write_config(begin.config)
         folder.write(PLAN, begin.plan)
+        record = RunRecord(task_options=Redaction(given_options(begin.config)).settings, code=self._code)
+        folder.write(ORIGIN, Origin(record=record))
         self.observer.on_plan(begin.plan)
         # Without --recover, Weft cannot tell where an unmodified script resumes, so its steps continue the count.
         ticks = (e.step for e in read_recent_events(folder.events) if e.kind in ("ticks", "totals"))

@@ -209,6 +209,7 @@ class FederatedReplica(Replica):
         """Train this worker's clients for one round, and return the negated sum of their updates as a gradient."""
         started_at = time.perf_counter()
         selection = self.selection
+        self.report.record_rates(self.training.optimizer)  # the clients' rate, which the task's scheduler controls
 
         # Sample the clients, and charge the privacy budget before they train.
         selected = selection.start_round(self.step, options_of(self.training.optimizer))

@@ -115,6 +115,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                     ctx.watch(replica, exchange, update)
 
                 # Step the optimizer, and exchange the parameters.
+                report.record_rates(replica.optimizer)
                 replica.apply(update)
                 del update  # free these gradients before the next step allocates its own
                 exchange.after_step(replica.step)

@@ -42,6 +42,6 @@ def check_trackers(config: Config) -> None:
         spec = importlib.util.find_spec(name)
         if spec is None or spec.origin is None:  # a log folder such as ./wandb looks like a namespace package
             raise ConfigError(
-                f"--track {name} requires the {name} package, which is not installed. Install it with: pip install "
-                f"'weft[{name}]'."
+                f"--track {name} requires the {name} package, which is not installed. "
+                f"Install it with `pip install {name}`."
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,7 @@ MAX_NAME = 240  # MLflow allows 250 characters, and a prefix may be added
 class MlflowRun:
     """A ``TrackedRun`` in MLflow. MLflow's environment variables select the store and the experiment."""
 
-    def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
+    def __init__(self, name: str, group: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
         os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")  # accept a folder if the user chose one as the store
         uri = _absolute(os.environ.get("MLFLOW_TRACKING_URI") or before.get("uri") or mlflow.get_tracking_uri())
         shown = Redaction(uri).settings
@@ -34,7 +35,14 @@ class MlflowRun:
         if known:
             run = mlflow.start_run(run_id=known)
         else:
-            run = mlflow.start_run(run_name=name, tags={"mlflow.source.name": settings["task"]})
+            sys.argv[0] = ""  # MLflow would describe the repository of the main file, which is Weft's
+            tags = {
+                "mlflow.source.name": settings["task"],
+                "mlflow.source.git.commit": settings.get("code.git_commit"),
+                "mlflow.source.git.branch": settings.get("code.git_branch"),
+                "weft.group": group,
+            }
+            run = mlflow.start_run(run_name=name, tags={tag: value for tag, value in tags.items() if value})
         self._id = run.info.run_id
         self._in_files = uri.startswith(("/", "file:"))
         self._names = {key: key for key in run.data.metrics}

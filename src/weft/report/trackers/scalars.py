@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from weft.events import Event, number
+from weft.events import Event, learning_rates_of, number
 from weft.report.run_state import RunState, activity_seconds
 
 
@@ -36,7 +36,11 @@ class Scalars(RunState):
         """Add ``event`` and return its rows."""
         self._new_losses.clear()
         self.add(event)
-        rows = [ScalarRow(step, event.time, {"train/loss": loss}) for step, loss in self._new_losses.items()]
+        by_step = {step: {"train/loss": loss} for step, loss in self._new_losses.items()}
+        if "train/lr" not in self.script_metrics:  # a script may log this name itself
+            for step, rate in learning_rates_of(event):
+                by_step.setdefault(step, {})["train/lr"] = rate
+        rows = [ScalarRow(step, event.time, by_step[step]) for step in sorted(by_step)]
         values = _values(event)
         if event.kind == "ticks" and event.step > self._speed_step and self.speed.examples_per_s:
             self._speed_step = event.step
@@ -51,7 +55,8 @@ def _values(event: Event) -> dict[str, float | None]:
     match event.kind:
         case "ticks":
             seconds = {f"time/{name}/{who}": value for name, value in activity_seconds(event).items()}
-            return {**seconds, f"bytes_sent/{who}": values.get("bytes_sent", 0.0)}
+            rates = {f"train/lr_group_{group}": rate for group, rate in enumerate(values.get("group_lrs", ()))}
+            return {**seconds, **rates, f"bytes_sent/{who}": values.get("bytes_sent", 0.0)}
         case "usage":
             return {f"usage/{name}/{who}": value for name, value in values.items() if name != "pid"}
         case "eval":

@@ -14,27 +14,36 @@ from weft.config import SETTING_NAMES, Config
 from weft.patterns import registry
 from weft.plan import Plan
 from weft.report.redaction import Redaction
+from weft.utils.run_record import RunRecord
 from weft.version import __version__
 
+RECORDED = ("optimizer", "scheduler", "code", "parent")  # the fields of a run's record that are logged if it has them
 
-def settings_of(config: Config, plan: Plan | None) -> dict[str, Any]:
+
+def settings_of(config: Config, plan: Plan | None, record: RunRecord | None = None) -> dict[str, Any]:
+    record = record or RunRecord()
     settled = plan.config if plan else {}
     settings = {
         "task": config.task.name,
-        "task_options": config.task.options,
+        "task_options": given_options(config) | record.task_options,
         "pattern": config.pattern,
         "pattern_options": registry.options_of(registry.build(config.pattern, config.pattern_options)),
         "cluster": config.cluster,
         **{name: settled.get(name, getattr(config, name)) for name in SETTING_NAMES},
+        **{name: getattr(record, name) for name in RECORDED if getattr(record, name) != getattr(RunRecord(), name)},
         "weft_version": __version__,
     }
-    if config.cluster == SCRIPT:
-        settings["task_options"] = _script_options(config.task.options.get("args", "")) | config.task.options
     if plan:
         settings |= {name: getattr(plan, name) or None for name in ("steps", "batch", "dtype", "num_parameters")}
     flat = _flat(Redaction(msgspec.to_builtins(settings, enc_hook=str)).settings)
     # Weft does not know a script's epochs or gradient clipping, and None would suggest that they are unset.
     return {name: value for name, value in flat if value is not None or config.cluster != SCRIPT}
+
+
+def given_options(config: Config) -> dict[str, Any]:
+    """Return the options that the user has passed to a task or a script."""
+    options = config.task.options
+    return _script_options(options.get("args", "")) | options if config.cluster == SCRIPT else options
 
 
 def _script_options(args: str) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from pathlib import Path
 
 from weft.config import Config
 from weft.errors import ConfigError
@@ -12,6 +11,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers.scalars import Scalars
 from weft.report.trackers.settings import settings_of
+from weft.storage.run_folder import TENSORBOARD, RunFolder
 
 try:
     from tensorboard.compat.proto.event_pb2 import Event as Record
@@ -22,7 +22,7 @@ try:
 except ImportError as error:
     raise ConfigError(
         f"--track tensorboard requires TensorBoard, which cannot be imported ({error}). "
-        "Install it with: pip install 'weft[tensorboard]'."
+        "Install it with `pip install tensorboard`."
     ) from error
 
 
@@ -34,15 +34,20 @@ class TensorBoardWriter(Scalars):
 
     name = "--track tensorboard"
 
-    def __init__(self, folder: Path, config: Config) -> None:
+    def __init__(self, folder: RunFolder, config: Config) -> None:
         super().__init__()
-        self.choices = {"tensorboard": f"tensorboard --logdir {folder}"}
+        self.choices = {"tensorboard": f"tensorboard --logdir {folder.path / TENSORBOARD}"}
         self._folder, self._config = folder, config
         self._writer: EventFileWriter | None = None
+        self._plan: Plan | None = None
 
     def on_plan(self, plan: Plan) -> None:
-        self._writer = EventFileWriter(str(self._folder))
-        text = "\n".join(f"    {name} = {value}" for name, value in settings_of(self._config, plan).items())
+        self._writer = EventFileWriter(str(self._folder.path / TENSORBOARD))
+        self._plan = plan
+
+    def _write_settings(self) -> None:
+        settings = settings_of(self._config, self._plan, self._folder.origin().record)
+        text = "\n".join(f"    {name} = {value}" for name, value in settings.items())
         value = Summary.Value(
             tag="weft/settings",
             metadata=SummaryMetadata(plugin_data=SummaryMetadata.PluginData(plugin_name="text")),
@@ -51,6 +56,8 @@ class TensorBoardWriter(Scalars):
         self._write(Record(wall_time=time.time(), summary=Summary(value=[value])))
 
     def on_event(self, event: Event) -> None:
+        if event.kind == "plan":  # the run's record is complete by now
+            self._write_settings()
         for row in self.rows(event):
             shown = [Summary.Value(tag=tag, simple_value=v) for tag, v in row.values.items() if not math.isnan(v)]
             self._write(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))

@@ -25,6 +25,7 @@ from weft.utils.safe_text import hide_passwords
 BATCH_EVENTS = 200
 POLL_S = 2.0
 RETRY_S = 30.0
+STUDY_ENTRIES = (".locks", "comparison.json")  # these mark the folders of `weft tune` and `weft compare`
 
 
 class TrackedRun(Protocol):
@@ -54,14 +55,17 @@ class Bookmark(msgspec.Struct):
 
 def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> TrackedRun:
     """Open the run in a tracker. ``before`` is the identity of the run to resume, or empty for a new one."""
-    name, settings = folder.path.resolve().name, settings_of(folder.config(), read_plan(folder))
+    path = folder.path.resolve()
+    group = path.parent.name if any(path.with_name(entry).exists() for entry in STUDY_ENTRIES) else ""
+    name = str(Path(group, path.name))
+    settings = settings_of(folder.config(), read_plan(folder), folder.origin().record)
     if tracker == "mlflow":
         from weft.report.trackers.mlflow import MlflowRun
 
-        return MlflowRun(name, settings, before)
+        return MlflowRun(name, group, settings, before)
     from weft.report.trackers.wandb import WandbRun
 
-    return WandbRun(name, settings, before)
+    return WandbRun(name, group, settings, before)
 
 
 class TrackerUpload:

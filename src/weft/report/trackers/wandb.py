@@ -21,18 +21,28 @@ EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 255}  # 255 is W&B's own co
 class WandbRun:
     """A ``TrackedRun`` in W&B. W&B's environment variables and settings files override Weft's defaults."""
 
-    def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
+    def __init__(self, name: str, group: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
         os.environ.pop("WANDB_SERVICE", None)  # it belongs to a W&B run that the user's program opened
         if before.get("mode") == "offline":
             os.environ.setdefault("WANDB_MODE", "offline")
         own = wandb.setup().settings
+
+        # W&B would describe the repository of the working directory, which need not contain the user's code.
+        commit = own.git_commit or settings.get("code.git_commit")
+        options = wandb.Settings(console="off", disable_git=own.disable_git or not commit)
+        if not options.disable_git:
+            code = Path(settings.get("code.file", ""))
+            options.git_root = own.git_root or str(code if code.is_dir() else code.parent)
+            options.git_commit = commit
+
         self._run = run = wandb.init(
             id=before.get("id"),
             resume="allow" if before else None,
             entity=before.get("entity") or None,
             project=before.get("project") or own.project or "weft",
             name=own.run_name or before.get("name") or name,
-            settings=wandb.Settings(console="off"),
+            group=own.run_group or group or None,
+            settings=options,
         )
         run.config.update(dict(settings), allow_val_change=True)  # type: ignore[no-untyped-call]
         run.define_metric(STEP, hidden=True)

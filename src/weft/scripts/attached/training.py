@@ -357,6 +357,7 @@ class Training:
         if not self._has_stepped and self.link.world > 1:
             reuse_memory_between_steps(self.device.type, self.config.pattern)
         self.has_unapplied_gradients, self._has_stepped = False, True
+        self._report.record_rates(*self.stepping)
         if self.trial is not None:
             self.trial.after_update(optimizer, self.completes_step(optimizer))
         if self.completes_step(optimizer):

@@ -211,6 +211,7 @@ class DDPRun:
         if not self._has_gradients and self.recorder.step:  # the second optimizer of one step
             return
         self._has_gradients, report = False, self.clock.end_step()
+        report.record_rates(optimizer)
         self._check(optimizer)
         if not self.recorder.has_plan:
             facts = self._facts or facts_of(parameters_as_module(optimizer), self.recorder.config, [], checks=False)

@@ -33,6 +33,7 @@ from weft.resilience.failure_policy import Failure, root_cause
 from weft.scripts.launch.supervisor import error_of
 from weft.scripts.node_handle import call_board, stack_file
 from weft.scripts.script_log import ScriptLog
+from weft.scripts.script_version import script_version
 from weft.scripts.spec import DEADLINE_S, ScriptSpec
 from weft.storage.run_folder import RunFolder
 
@@ -107,7 +108,7 @@ class NodeAttempt:
         if folder is not None:
             self._at_end.enter_context(folder.locked())
             self._at_end.callback(folder.remove_if_unused)
-            self.log = ScriptLog(folder, observer)
+            self.log = ScriptLog(folder, observer, script_version(spec))
         self._scratch = Path(self._at_end.enter_context(tempfile.TemporaryDirectory(prefix="weft-node-")))
         self._host = os.uname().nodename if len(spec.hosts) > 1 else ""
         self._mailbox = Mailbox(store)

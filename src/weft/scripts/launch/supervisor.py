@@ -28,6 +28,7 @@ from weft.report.exporters import Observer, SilentObserver
 from weft.resilience.failure_policy import Failure, decide
 from weft.scripts.isolation import collect_outputs
 from weft.scripts.script_log import ScriptLog
+from weft.scripts.script_version import script_version
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
 from weft.storage.run_folder import RunFolder
 from weft.utils.shell_commands import as_argument
@@ -132,7 +133,7 @@ def supervise_script(
         Interrupted: If the user stops the script.
     """
     folder.logs.mkdir(exist_ok=True)  # copies of a run folder often lack it
-    log = ScriptLog(folder, sinks.observer)
+    log = ScriptLog(folder, sinks.observer, script_version(spec))
     was_training = interrupts.training
     interrupts.training = True
     try:
