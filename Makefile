@@ -3,6 +3,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 PYTEST := $(BIN)/pytest -n auto --dist worksteal
+MKDOCS := NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs
 BENCHES ?= allreduce step balance reporting local_sgd codecs compression slowlink split large ps late recovery bucket loading federated privacy gossip liars forecast tune
 
 # Tests start many processes, and each would compile every module again.
@@ -74,10 +75,25 @@ check: install
 	$(BIN)/lint-imports
 	$(BIN)/pytest -q --check-budgets
 
+# The API reference is read from the source without importing it, so this environment needs no torch.
+.venv-docs/.installed: docs/requirements.txt constraints.txt
+	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
+	.venv-docs/bin/python -m pip install -c constraints.txt -r docs/requirements.txt
+	touch $@
+
+# Build the manual in site/. A broken link or anchor is an error.
+.PHONY: docs docs-serve
+docs: .venv-docs/.installed
+	$(MKDOCS) build --strict
+
+# Serve the manual at http://127.0.0.1:8000. Browsers run its search only on pages that come from a server.
+docs-serve: .venv-docs/.installed
+	$(MKDOCS) serve
+
 bench: install
 	for name in $(BENCHES); do $(BIN)/python bench/$$name.py --save || exit; done
 
 # runs/ belongs to the user and is kept.
 clean:
-	rm -rf .venv .venv-flower .venv-latest build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .venv-docs .venv-flower .venv-latest build dist site .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

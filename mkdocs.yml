@@ -1,0 +1,116 @@
+# `make docs` builds this site. It loads nothing from other hosts.
+site_name: Weft
+site_description: Distributed training for PyTorch
+use_directory_urls: false # so that the pages also open as files
+exclude_docs: |
+  /*.py
+  /*.sh
+  /requirements.txt
+  __pycache__/
+hooks: [docs/site_hooks.py]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [navigation.footer, navigation.sections, search.highlight, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+extra_css: [site.css]
+extra_javascript: [site.js]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the same anchors as on GitHub
+
+plugins:
+  - search:
+      separator: '[\s\-.,:=()\[\]"/]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            allow_inspection: false
+            extensions: [griffe_sphinx, "docs/site_hooks.py:ReadableAPI"]
+            docstring_section_style: list
+            filters: ["!^_", "!^(of_task|from_json)$"]
+            heading_level: 3
+            line_length: 100
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Overview: index.md
+  - Start:
+      - Getting started: getting_started.md
+      - Tutorial: tutorial.md
+      - Choosing a pattern: choosing.md
+      - Troubleshooting: troubleshooting.md
+  - Everyday work:
+      - Listing and comparing runs: runs.md
+      - Resuming and exporting: resume.md
+      - Early stopping: best_and_early.md
+      - Experiment trackers: trackers.md
+      - Hyperparameter search: tuning.md
+      - Python and notebooks: python.md
+  - Existing scripts:
+      - Unmodified scripts: scripts.md
+      - Single-process scripts: attach.md
+      - torchrun's options: torchrun.md
+      - Recovering scripts: script_recovery.md
+  - Models and data:
+      - Pretrained models: pretrained.md
+      - Data: data.md
+      - Loaders: loaders.md
+      - Streams: streams.md
+      - Memory: memory.md
+      - Recomputing and compiling: recompute_and_compile.md
+  - Patterns:
+      - allreduce: allreduce.md
+      - localsgd: local_sgd.md
+      - gossip: gossip.md
+      - sharded: sharded.md
+      - tensor: tensor.md
+      - pipeline: pipeline.md
+      - mesh: mesh.md
+      - ps: parameter_server.md
+      - federated: federated.md
+  - Machines and networks:
+      - GPUs: gpus.md
+      - Multiple hosts: cluster.md
+      - Compression: compression.md
+      - Runs in a bucket: buckets.md
+      - Checking a machine: doctor.md
+  - Across organizations:
+      - Real sites: sites.md
+      - Privacy: privacy.md
+      - Flower: flower.md
+  - Reliability:
+      - Fault handling: faults.md
+      - Bad steps: bad_steps.md
+      - Chaos testing: chaos.md
+      - Equivalence check: equivalence.md
+  - Reference:
+      - Options: options.md
+      - API: api.md
+      - Benchmarks: benchmarks.md
+      - Adding a pattern: add_a_pattern.md
+      - Design notes: design.md
