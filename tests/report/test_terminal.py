@@ -340,7 +340,7 @@ def test_closing_summary_of_a_finished_run() -> None:
     ):
         assert told in flat
     assert "weft resume" not in flat
-    assert re.search(r"[\u2801-\u28ff].* 2\.390$", text, flags=re.MULTILINE)
+    assert re.search(r"[\u2801-\u28ff].* 2\.390 \(mean of the last 50 steps\)$", text, flags=re.MULTILINE)
 
 
 def test_shares_and_bottleneck_stand_in_the_live_view_and_at_the_end() -> None:

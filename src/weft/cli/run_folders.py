@@ -1,8 +1,9 @@
-"""The commands that read a run folder: diff, export, suggest, report, trace and ckpt."""
+"""The commands for run folders: runs, diff, export, suggest, report, trace and ckpt."""
 
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -13,8 +14,14 @@ from weft.cli.arguments import (
     RunArgument,
 )
 from weft.cli.console import echo, print_json
-from weft.errors import reject_urls
-from weft.storage.run_folder import EVENTS, RunFolder
+from weft.errors import ConfigError, reject_urls
+from weft.storage.run_folder import EVENTS, REPORT, RunFolder
+from weft.utils.shell_commands import weft_command
+from weft.utils.urls import is_url
+
+
+def _warn(text: str) -> None:
+    echo(f"warning: {text}", stderr=True)
 
 
 def diff(
@@ -69,9 +76,9 @@ def export(
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
-        echo(f"warning: Skipped a checkpoint that cannot be loaded: {why}", stderr=True)
+        _warn(f"Skipped a checkpoint that cannot be loaded: {why}")
     for warning in done.warnings:
-        echo(f"warning: {warning}", stderr=True)
+        _warn(warning)
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:
@@ -96,17 +103,65 @@ def suggest(
         print("> " * typed, end="", flush=True)
 
 
-def report(
-    run_dir: RunArgument,
-    out: Annotated[Path | None, typer.Option(help="The output file. [default: report.html in the run folder]")] = None,
+def runs(
+    folder: Annotated[Path, typer.Argument(help="The folder that contains the runs.")] = Path("runs"),
+    json_: Json = False,
 ) -> None:
-    """Write an HTML report of a run.
+    """List runs with their status, best metric and size.
 
-    The report shows learning curves, timings, network traffic and events, and works offline.
+    The metric is that of --keep-best, a script's main metric, or else the validation loss.
     """
-    from weft.report.html import write_report
+    from weft.tools.run_list import format_runs, list_runs
 
-    echo(write_report(run_dir, out))
+    reject_urls(folder=folder)
+    found, subfolders = list_runs(folder)
+    if json_:
+        return print_json({"runs": [vars(run) for run in found], "folders": subfolders})
+    echo(format_runs(found) if found else f"no runs in {folder}")
+    for run in found:
+        if run.error:
+            _warn(f"Cannot read {run.run_dir}: {run.error}")
+    for subfolder in subfolders:
+        echo(f"more runs: {weft_command('runs', subfolder)}")
+
+
+def report(
+    run_dir: Annotated[list[str], typer.Argument(help="The folder or URL of each run.")],
+    out: Annotated[
+        Path | None,
+        typer.Option(help="The output file. [default: report.html in the run folder, or runs.html for several runs]"),
+    ] = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Serve the report on 127.0.0.1, and update it during training.")
+    ] = False,
+    port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="The port of --watch. [default: any free one]")
+    ] = None,
+) -> None:
+    """Write or watch an HTML report of one or more runs.
+
+    The report shows learning curves, timings, network traffic and events, and works offline. For several runs, it
+    overlays their curves and lists the settings that differ.
+    """
+    from weft.finished_run.joint_report import render_runs
+    from weft.report.html import write_page
+    from weft.report.watching import ReportServer
+
+    reject_urls(out=out)
+    if watch and out:
+        raise ConfigError("--watch serves the report and writes no file. Omit --watch or --output.")
+    if watch and any(map(is_url, run_dir)):
+        raise ConfigError("--watch needs a local run, because each update would download the whole log. Omit --watch.")
+    if port is not None and not watch:
+        raise ConfigError("--port has no effect without --watch. Add --watch, or omit --port.")
+    folders = [RunFolder.open(each, EVENTS) for each in run_dir]
+    if watch:
+        with ReportServer(folders, partial(render_runs, folders), port or 0) as server:
+            echo(f"Serving the report at {server.url} (press Ctrl-C to stop)", flush=True)
+            server.serve_forever()
+    else:
+        default = folders[0].outputs / REPORT if len(folders) == 1 else Path("runs.html")
+        echo(write_page(render_runs(folders), out or default))
 
 
 def trace(
@@ -135,6 +190,25 @@ def ckpt_list(run_dir: RunArgument) -> None:
     from weft.finished_run.checkpoint_list import describe_checkpoints
 
     echo("\n".join(describe_checkpoints(folder)) or "no checkpoints yet")
+
+
+def ckpt_prune(
+    run_dir: Annotated[str, typer.Argument(help="The run's folder.")],
+    keep: Annotated[int, typer.Option(min=1, help="The number of newest intact checkpoints to keep.")] = 1,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
+) -> None:
+    """Delete old checkpoints to free space.
+
+    The newest intact checkpoint and the one kept by --keep-best are never deleted. The run must not be active.
+    """
+    from weft.finished_run.checkpoint_pruning import prune_run
+    from weft.report.formatting import format_bytes
+
+    sizes = prune_run(run_dir, keep, dry_run, _warn)
+    verb = "would delete" if dry_run else "deleted"
+    for path, size in sizes.items():
+        echo(f"{verb} {path}  {format_bytes(size)}")
+    echo(f"{verb} {format_bytes(sum(sizes.values()))} in total" if sizes else "nothing to delete")
 
 
 def ckpt_verify(run_dir: RunArgument) -> None:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from weft.config import TaskRef
+from weft.events import read_events
 from weft.report.summary import RESULT_KEYS
 from weft.resilience.scoreboard import none_to_nan
 from weft.storage.bucket import absolute
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import EVENTS, RunFolder
 from weft.task import Task
 
 if TYPE_CHECKING:
@@ -94,15 +96,59 @@ class RunResult:
         """
         from weft.job.trained_model import trained_model  # it imports torch
 
-        path, own = vars(self).get("_source", (self.run_dir, None))
-        return trained_model(RunFolder.open(path), own if task is None else task, best)
+        return trained_model(RunFolder.open(self._location), vars(self).get("_task") if task is None else task, best)
+
+    def history(self) -> list[dict[str, float]]:
+        """Read the training losses and evaluations of the whole run from its folder.
+
+        Steps that a restart or resume has repeated appear once. Once the log exceeds 2 MB per worker, it keeps only
+        the last 50 training losses of each minute and the highest one before them.
+
+        Returns:
+            One dict per step, in order, with ``step`` and that step's ``train_loss``, unless the run withholds it.
+            A step with an evaluation also has the validation ``loss`` and the task's metrics.
+
+        Example:
+            pandas.DataFrame(result.history()).plot(x="step", y="train_loss")
+        """
+        from weft.report.history import History
+
+        folder = RunFolder.open(self._location, EVENTS)
+        history = History(read_events(folder.events))
+        rows: dict[int, dict[str, float]] = {}
+        for name, series in {"train_loss": history.loss, **history.evals, **history.logged}.items():
+            for step, value in zip(series.steps, series.values):
+                rows.setdefault(step, {"step": step}).setdefault(name, value)
+        return [rows[step] for step in sorted(rows)]
+
+    def report(self, output: str | Path | None = None) -> Path:
+        """Write the HTML page of `weft report`.
+
+        Args:
+            output: The file to write. Defaults to report.html in the run folder, or in the working directory if the
+                run is in a bucket.
+
+        Returns:
+            The path of the page.
+
+        Raises:
+            RunFolderError: If the run folder is missing, or the page cannot be written.
+        """
+        from weft.report.html import write_report
+
+        return write_report(self._location, Path(output) if output else None)
+
+    @property
+    def _location(self) -> str:
+        """The run folder, even if the working directory has changed since the run."""
+        return str(vars(self).get("_absolute_dir", self.run_dir))
 
     def of_task(self, task: TaskRef) -> RunResult:
         """Remember the task that ``model()`` will use to build the model, and return ``self``.
 
         The task is not a dataclass field, so that it is never saved or sent to other hosts.
         """
-        vars(self)["_source"] = (absolute(self.run_dir), task)
+        vars(self).update(_absolute_dir=absolute(self.run_dir), _task=task)
         return self
 
     def as_json(self) -> dict[str, Any]:

@@ -199,7 +199,7 @@ def line_chart(
     bad: list[float] = []
     strong = {flag.line for flag in flags if flag.strong}
     for number, line in sorted(enumerate(chart.lines), key=lambda numbered: numbered[0] in strong):
-        color = f"c{number % NUM_COLORS}" + " second" * (number >= NUM_COLORS) + " strong" * (number in strong)
+        color = _color(number) + " strong" * (number in strong)
         if noisy:
             bad += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
         if line.dots:
@@ -214,7 +214,7 @@ def line_chart(
     drawn += _poles(flags, axes)
     texts = {flag.line: f" {flag.text}" for flag in flags}
     order = [flag.line for flag in flags] or range(len(chart.lines))
-    legend = [(f"c{n % NUM_COLORS}", f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
+    legend = [(_color(n), f"{chart.lines[n].label}{texts.get(n, '')}") for n in order]
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
@@ -296,6 +296,11 @@ def share_legend(names: Iterable[str]) -> Markup:
 
 
 # -- helpers ---------------------------------------------------------------------------------------------------------
+
+
+def _color(number: int) -> str:
+    """Return the CSS classes of a line. Once the colors repeat, lines are dashed."""
+    return f"c{number}" if number < NUM_COLORS else f"c{number % NUM_COLORS} second"
 
 
 def _legend(entries: Iterable[tuple[str, str]]) -> Markup:

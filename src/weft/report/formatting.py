@@ -63,6 +63,11 @@ def format_metric(value: float) -> str:
     return f"{value:#.4g}".rstrip(".")
 
 
+def describe_mean(steps: int) -> str:
+    """Return the label of a training loss that averages the last ``steps`` steps."""
+    return "last step" if steps == 1 else f"mean of the last {steps} steps"
+
+
 def format_share(share: float) -> str:
     """Format a fraction as a percentage: 0.724 -> "72 %"."""
     return f"{100 * share:.0f} %"

@@ -14,9 +14,16 @@ from weft.config import Config
 from weft.errors import RunFolderError, reject_urls
 from weft.events import Event, read_events
 from weft.plan import Plan
-from weft.report.formatting import format_bytes, format_count, format_members, format_metric, format_seconds
+from weft.report.formatting import (
+    describe_mean,
+    format_bytes,
+    format_count,
+    format_members,
+    format_metric,
+    format_seconds,
+)
 from weft.report.history import History, Members
-from weft.report.html_elements import PageSection
+from weft.report.html_elements import PageSection, html_table, note
 from weft.report.page.event_table import event_table
 from weft.report.page.learning_curves import learning_curves
 from weft.report.page.pattern_sections import pattern_sections, render_section
@@ -27,6 +34,7 @@ from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
 from weft.report.templating import now, render_template
+from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
@@ -50,29 +58,41 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
     """
     reject_urls(out=out)
     folder = RunFolder.open(run_dir, EVENTS)
-    target = out or folder.outputs / REPORT
-    page = render(folder)
+    return write_page(render(folder), out or folder.outputs / REPORT)
+
+
+def write_page(page: str, target: Path) -> Path:
     try:
         write_atomically(target, page.encode())
     except OSError as error:
         raise RunFolderError(
-            f"Cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
+            f"Cannot write the report {str(target)!r}: {error.strerror}. Choose another --output."
         ) from error
     return target
 
 
 def render_for_upload(folder: RunFolder) -> str:
-    """Render the report for upload to a tracker, with secret task options hidden even inside error messages."""
-    page = render(folder, ended=True)
-    for secret in sorted(Redaction(folder.config().task.options).secrets, key=len, reverse=True):
+    """Render the report for upload to a tracker."""
+    return hide_secrets(render(folder, ended=True), folder)
+
+
+def hide_secrets(page: str, *folders: RunFolder) -> str:
+    """Hide the runs' secret task options, even inside error messages."""
+    options = [folder.config().task.options for folder in folders]
+    for secret in sorted(Redaction(options).secrets, key=len, reverse=True):
         page = page.replace(escape(secret), HIDDEN)
     return page
 
 
-def render(folder: RunFolder, ended: bool = False) -> str:
-    """Render the report. With ``ended``, treat training as over even if a process still holds the run folder."""
+def render(folder: RunFolder, ended: bool = False, nonce: str = "") -> str:
+    """Render the report.
+
+    Args:
+        ended: Treat training as over even if a process still holds the run folder.
+        nonce: If set, the page gets a script with this nonce, which fetches updates from ``ReportServer``.
+    """
     page = RunPage(folder, writer=None if ended else folder.writer())
-    return render_template("weft.report", "report.html.j2", page=page)
+    return render_template("weft.report", "report.html.j2", page=page, nonce=nonce)
 
 
 def read_plan(folder: RunFolder) -> Plan | None:
@@ -160,9 +180,9 @@ class RunPage:
                 rows.append((f"validation {name}", format_metric(series.values[-1])))
         latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
         rows += latest[:MAX_LOGGED_FACTS]
-        late = h.loss.values[-50:]
+        late = h.loss.values[-TRAIN_LOSS_STEPS:]
         if late:
-            rows.append(("training loss", format_metric(sum(late) / len(late))))
+            rows.append(("training loss", f"{format_metric(sum(late) / len(late))} ({describe_mean(len(late))})"))
         if self.result.get("examples_per_s"):
             rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s"))
         rows.append(("total sent", format_bytes(h.total.bytes_sent)))
@@ -196,7 +216,8 @@ class RunPage:
             found.insert(0, PageSection("faults", "Faults", fault_timeline(self.members, timeline)))
         for number, section in enumerate(pattern_sections(self.config, events_of(self.folder))):
             found.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
-        return [*found, PageSection("config", "Configuration", format_settings(self.config))]
+        settings = record_table(self.folder) + format_settings(self.config)
+        return [*found, PageSection("config", "Configuration", settings)]
 
 
 def fault_timeline(members: Members, timeline: Timeline) -> Markup:
@@ -206,6 +227,21 @@ def fault_timeline(members: Members, timeline: Timeline) -> Markup:
         for (role, number), member in members.items()
     ]
     return timeline.mark_legend() + timeline.chart("fault-timeline", "Steps per second", lines, format_count)
+
+
+def record_table(folder: RunFolder) -> Markup:
+    """Render the record of a run, which is empty for a run of an earlier version."""
+    try:
+        fields = Redaction(msgspec.to_builtins(folder.origin().record)).settings
+    except RunFolderError as error:
+        return note(error.message)
+    fields |= fields.pop("code")
+    rows = []
+    for name, value in fields.items():
+        if value:
+            parts = [f"{key}={each}" for key, each in value.items()] if isinstance(value, dict) else [str(value)]
+            rows.append((name.replace("_", " "), ", ".join(parts)))
+    return html_table(["", ""], rows, "Record") if rows else Markup("")
 
 
 def format_settings(config: Config) -> Markup:

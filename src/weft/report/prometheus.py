@@ -12,7 +12,7 @@ try:
 except ImportError as error:
     raise ConfigError(
         f"--metrics-port requires prometheus_client, which cannot be imported ({error}). "
-        "Install it with: pip install 'weft[prometheus]'."
+        "Install it with `pip install prometheus-client`."
     ) from error
 
 HOST = "127.0.0.1"

@@ -25,6 +25,7 @@ from weft.errors import Interrupted, MemberFailed, WeftError
 from weft.events import AgreedPayload, Event, ParticipationPayload, PrivacyPayload, SitesPayload, number
 from weft.plan import Plan
 from weft.report.formatting import (
+    describe_mean,
     format_bytes,
     format_bytes_range,
     format_count,
@@ -42,6 +43,7 @@ from weft.report.formatting import (
 from weft.report.lines import LineBuffer
 from weft.report.run_state import SHARES
 from weft.report.summary import RESULT_KEYS, Summary
+from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import join_command, weft_command
@@ -331,7 +333,7 @@ class LiveView:
         left = self._time_left()
         rows: Rows = [
             ("step", ProgressBar(s.step, steps, f"{done}  {left} left" if left else done)),
-            *([("loss", CurvePlot(s.curve.points, 2, s.loss))] if s.has_loss else []),
+            *([("loss", CurvePlot(s.curve.points, 2, s.loss, "smoothed"))] if s.has_loss else []),
             *([("privacy", _spent(privacy))] if privacy else []),
         ]
         if s.evals:
@@ -443,7 +445,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if result.get("ended_early"):
         rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
     if summary.has_loss:
-        rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]))))
+        meaning = describe_mean(min(result["steps"], TRAIN_LOSS_STEPS))
+        rows.append(("train loss", CurvePlot(summary.curve.points, 3, number(result["train_loss"]), meaning)))
     if privacy:
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     if participation := summary.latest(ParticipationPayload):
@@ -543,7 +546,8 @@ def _checkpoints(summary: Summary) -> str:
     saves = summary.saves
     text = f"{len(saves)} saved"
     if saves:
-        text += f", the last at step {saves[-1].step} ({format_bytes(saves[-1].values['bytes'])})"
+        last = max(saves, key=lambda save: save.step)  # a background save may finish after a later one
+        text += f", the last at step {last.step} ({format_bytes(last.values['bytes'])})"
     if summary.restarts:
         text += f" · restarted from step {', '.join(map(str, summary.restarts))}"
     return text

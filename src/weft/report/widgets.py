@@ -123,9 +123,11 @@ class CurvePlot:
     points: Sequence[float]
     height: int
     reached: float
+    meaning: str  # what ``reached`` averages
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         now = Text(format_metric(self.reached), "bold" if math.isfinite(self.reached) else "bold red")
+        now.append(f" ({self.meaning})", "dim not bold")
         finite = [y for y in self.points if math.isfinite(y)]
         if not finite:
             yield now

@@ -119,12 +119,16 @@ def begin(root: Path, step: int) -> Path:
     with writing(root):
         root.mkdir(parents=True, exist_ok=True)
         fsync_directory(root.parent)
-        leftovers = [path for path in root.glob(".saving-*") if not _is_being_written(path)]
-        for leftover in (*leftovers, *root.glob(".removing-*")):
+        for leftover in leftovers(root):
             shutil.rmtree(leftover, ignore_errors=True)
         staging = root / f".saving-{step:08d}-{os.getpid()}-{secrets.token_hex(4)}"
         staging.mkdir()
     return staging
+
+
+def leftovers(root: Path) -> list[Path]:
+    """Return the folders of interrupted saves and deletions."""
+    return [path for path in root.glob(".saving-*") if not _is_being_written(path)] + list(root.glob(".removing-*"))
 
 
 def _is_being_written(staging: Path) -> bool:
@@ -170,7 +174,8 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
         fsync_directory(root)
     with writing(root):
         prune(root, path, keep, spare)
-        _prune_frozen(root)
+        for unused in unused_frozen(root):
+            unused.unlink(missing_ok=True)
     return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start)
 
 
@@ -192,26 +197,25 @@ def prune(root: Location, newest: Location, keep: int, spare: Collection[int]) -
         if path == newest:
             continue
         if step in kept or (len(kept) >= keep and step not in spare and not (step > own and _looks_intact(path))):
-            _remove(path)
+            remove(path)
         elif _looks_intact(path):
             kept.add(step)
 
 
-def _prune_frozen(root: Path) -> None:
-    """Delete the frozen files that no checkpoint refers to."""
+def unused_frozen(root: Path, ignored: Collection[Path] = ()) -> list[Path]:
+    """Return the frozen files that no checkpoint refers to, apart from the ``ignored`` checkpoints and saves."""
     unused = {path.name for path in (root / FROZEN).glob(f"{FROZEN}-*")}
-    if not unused or any(root.glob(".saving-*")):  # another writer may rely on any of them
-        return
-    for path in list_checkpoints(root):
+    if not unused or set(root.glob(".saving-*")).difference(ignored):  # another writer may rely on any of them
+        return []
+    for path in set(list_checkpoints(root)).difference(ignored):
         try:
             unused -= {part.file for part in read_encoded_manifest(path).parts}
         except CheckpointError:  # the user may still restore that manifest
-            return
-    for name in unused:
-        (root / FROZEN / name).unlink(missing_ok=True)
+            return []
+    return [root / FROZEN / name for name in sorted(unused)]
 
 
-def _remove(path: Location) -> None:
+def remove(path: Location) -> None:
     """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
 
     ``begin`` removes any leftovers. In a bucket, this deletes only the manifest, and ``publish_upload`` the files.
