@@ -32,7 +32,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its log would repeat every er
 try:
     import grpc
 except ImportError as error:
-    raise ConfigError('Training between sites needs gRPC. Install it with pip install "weft[sites]".') from error
+    raise ConfigError('Training between sites needs gRPC. Install it with `pip install "grpcio>=1.60"`.') from error
 
 SERVICE, METHOD = "weft.Sites", "Connect"
 CHUNK_BYTES = 1 << 17  # smaller chunks cost CPU time, and the slowest link that works carries one per SILENCE_S

@@ -93,7 +93,9 @@ class Budget:
 
 def require_accountant() -> None:
     if importlib.util.find_spec("dp_accounting") is None:
-        raise ConfigError('Differential privacy needs dp-accounting. Install it with pip install "weft[privacy]".')
+        raise ConfigError(
+            'Differential privacy needs dp-accounting. Install it with `pip install "dp-accounting>=0.6"`.'
+        )
 
 
 def _library() -> Any:

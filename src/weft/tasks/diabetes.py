@@ -34,7 +34,7 @@ def read_diabetes() -> tuple[Tensor, Tensor]:
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('The diabetes dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
+        raise TaskError("The diabetes dataset requires scikit-learn. Install it with `pip install scikit-learn`.")
     folder = Path(spec.origin).parent / "datasets" / "data"
     paths = [folder / f"diabetes_{part}.csv.gz" for part in ("data_raw", "target")]
     if all(path.is_file() for path in paths):

@@ -33,7 +33,7 @@ def read_digits() -> tuple[Tensor, Tensor]:
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('The digits dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
+        raise TaskError("The digits dataset requires scikit-learn. Install it with `pip install scikit-learn`.")
     path = Path(spec.origin).parent / "datasets" / "data" / "digits.csv.gz"
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", dtype=np.float32)

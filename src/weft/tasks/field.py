@@ -34,7 +34,9 @@ def read_photograph() -> Tensor:
     """Return the downscaled photograph, with shape (HEIGHT, WIDTH, 3) and values in [0, 1]."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None or importlib.util.find_spec("PIL") is None:
-        raise TaskError('The field task requires scikit-learn and Pillow. Install them with pip install "weft[tasks]".')
+        raise TaskError(
+            "The field task requires scikit-learn and Pillow. Install them with `pip install scikit-learn pillow`."
+        )
     from PIL import Image
 
     with Image.open(Path(spec.origin).parent / "datasets" / "images" / PHOTOGRAPH) as image:

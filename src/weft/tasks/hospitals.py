@@ -59,7 +59,7 @@ def read_records() -> Records:
     """Load the breast cancer dataset, reading its file directly to avoid the slow import of scikit-learn."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('The breast cancer dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
+        raise TaskError("The breast cancer dataset requires scikit-learn. Install it with `pip install scikit-learn`.")
     path = Path(spec.origin).parent / "datasets" / "data" / "breast_cancer.csv"
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", skiprows=1)

@@ -1,1 +1,1 @@
-"""Codecs that use fused CPU kernels if Numba is installed (``weft[fast]``), and plain torch otherwise."""
+"""Codecs that use fused CPU kernels if Numba is installed, and plain torch otherwise."""

@@ -38,8 +38,8 @@ def load_kernels() -> Any:
         return importlib.import_module("weft.codecs.fused.kernels")
     except Exception as error:  # for example, Numba raises AttributeError if it finds a folder named "coverage"
         warnings.warn(
-            f"Cannot load the fused codec kernels ({error}), so compression uses slower torch code. Install Weft with "
-            f"its `fast` extra, or set {SWITCH}=0 to silence this warning.",
+            f"Cannot load the fused codec kernels ({error}), so compression uses slower torch code. Run "
+            f"`pip install --upgrade numba`, or set {SWITCH}=0 to silence this warning.",
             stacklevel=1,
         )
         return None
