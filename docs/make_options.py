@@ -13,6 +13,7 @@ from typing import Any
 import typer.main
 
 from weft.cli import app
+from weft.cli.command_classes import option_sections
 from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe
 from weft.tasks import TASKS
@@ -35,19 +36,23 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> Iterator[str
         yield f"| {' | '.join(cell.replace('|', chr(92) + '|').replace(chr(10), ' ') for cell in row)} |"
 
 
-def commands(group: Any, name: str) -> Iterator[tuple[str, Any]]:
-    for child, command in group.commands.items():
-        if hasattr(command, "commands"):
-            yield from commands(command, f"{name} {child}")
-        else:
-            yield f"{name} {child}", command
+def command_lines(command: Any, parent: str) -> Iterator[str]:
+    """Yield the reference of a command or of its subcommands, with a table for each section of the help."""
+    name = f"{parent} {command.name}"
+    if hasattr(command, "commands"):
+        for child in command.commands.values():
+            yield from command_lines(child, name)
+        return
+    yield from (f"### {name}", "", (command.help or "").strip(), "")
+    for title, options in option_sections(command.params).items():
+        if options:
+            yield from table((title, "Description"), map(option_row, options))
+            yield ""
 
 
-def of_command(command: Any) -> Iterator[list[str]]:
-    for option in command.params:
-        if option.param_type_name == "option" and not option.hidden:
-            names = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
-            yield [names, f"{option.help or ''} {default_of(option)}".strip()]
+def option_row(option: Any) -> list[str]:
+    names = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
+    return [names, f"{option.help or ''} {default_of(option)}".strip()]
 
 
 def default_of(option: Any) -> str:
@@ -61,11 +66,12 @@ def options_of(owner: type) -> list[list[str]]:
 
 
 def page() -> str:
-    lines = [HEAD, "## Commands", ""]
-    for name, command in commands(typer.main.get_command(app), "weft"):
-        lines += [f"### {name}", "", (command.help or "").strip(), ""]
-        if rows := list(of_command(command)):
-            lines += [*table(("Option", "Description"), rows), ""]
+    lines = [HEAD]
+    root: Any = typer.main.get_command(app)
+    for title, commands in root.sections().items():
+        lines += [f"## Commands: {title.lower()}", ""]
+        for command in commands:
+            lines += command_lines(command, "weft")
     columns = ("Option", "Default", "Values", "Description")
     lines += ["## Patterns", "", "Set these with `-o name=value`.", ""]
     for name, pattern in PATTERNS.items():

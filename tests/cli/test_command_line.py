@@ -126,8 +126,8 @@ def test_help_fits_a_terminal_and_leaves_nothing_out(weft: Weft) -> None:
     for line in ("--help", "ckpt --help", ""):
         _, out, err = weft(line)
         text = out + err
-        assert "Commands:" in text
-        assert "..." not in text.partition("Commands:")[2]
+        assert "checkpoints of a run" in text
+        assert "..." not in text.partition("Options:")[2]
         assert max(map(len, text.splitlines())) <= 80
 
 

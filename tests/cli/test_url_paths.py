@@ -36,6 +36,7 @@ LOCAL_ONLY = {
     **{(name, "hosts"): "--hosts @URL digits" for name in ("run", "explain", "launch", "compare", "chaos", "probe")},
     ("doctor", "hosts"): "--hosts @URL",
     ("join", "key"): "127.0.0.1:1 --key URL",
+    ("runs", "folder"): "URL",
     ("site", "file"): "URL",
     ("key", "file"): "URL",
     ("export", "output"): "run --output URL",
@@ -44,7 +45,8 @@ LOCAL_ONLY = {
 }
 #: The commands in which a parameter takes a URL, or is rejected by code that another row covers.
 OTHER_PATHS = {
-    "run_dir": "run explain resume export suggest report trace list verify",
+    "run_dir": "run explain resume export suggest report trace list verify prune",
+    "init_from": "run explain",
     "run_a": "diff",
     "run_b": "diff",
     "checkpoint_copy": "run explain resume",

@@ -7,9 +7,17 @@ import sys
 import typer
 
 from weft.cli import doctor, listings, many_runs, run_folders, scripts, sites, training
+from weft.cli.command_classes import Command, Group
 from weft.cli.exit_status import exit_status_of
 
+
+class TrainingCommand(training.TrainingCommand, Command):
+    """The class of `weft run` and `weft explain`."""
+
+
 app = typer.Typer(
+    cls=Group,
+    context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 120},
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -17,8 +25,8 @@ app = typer.Typer(
     help="Train a PyTorch task with any distributed training pattern. To get started: weft run digits --workers 2",
 )
 app.callback()(listings.common)
-app.command("run", cls=training.TrainingCommand)(training.run)
-app.command("explain", cls=training.TrainingCommand)(training.explain)
+app.command("run", cls=TrainingCommand)(training.run)
+app.command("explain", cls=TrainingCommand)(training.explain)
 app.command(cls=scripts.LaunchCommand, context_settings={"allow_interspersed_args": False})(scripts.launch)
 for command in (
     many_runs.compare,
@@ -31,6 +39,7 @@ for command in (
     training.key,
     training.probe,
     doctor.doctor,
+    run_folders.runs,
     run_folders.diff,
     run_folders.export,
     run_folders.suggest,
@@ -40,11 +49,12 @@ for command in (
     listings.patterns,
     listings.version,
 ):
-    app.command()(command)
+    app.command(cls=Command)(command)
 
-ckpt = typer.Typer(no_args_is_help=True, help="Inspect the checkpoints of a run.")
-ckpt.command("list")(run_folders.ckpt_list)
-ckpt.command("verify")(run_folders.ckpt_verify)
+ckpt = typer.Typer(cls=Group, no_args_is_help=True, help="List, verify or prune the checkpoints of a run.")
+ckpt.command("list", cls=Command)(run_folders.ckpt_list)
+ckpt.command("verify", cls=Command)(run_folders.ckpt_verify)
+ckpt.command("prune", cls=Command)(run_folders.ckpt_prune)
 app.add_typer(ckpt, name="ckpt")
 
 

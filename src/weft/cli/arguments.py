@@ -126,6 +126,15 @@ def script_arguments(given: list[str] | None) -> list[str] | None:
     return given or ([] if sys.argv[-1] == "--" else None)
 
 
+def given_value(names: list[str], args: list[str]) -> str | None:
+    """Return the command-line value of the option with one of these ``names``, or None if it was not given."""
+    for arg, following in zip(args, [*args[1:], ""], strict=True):
+        name, equals, value = arg.partition("=")
+        if name in names:
+            return value if equals else following
+    return None
+
+
 def with_default_steps(args: list[str], place: int) -> str:
     """Return ``args[place]``, with the default step count added if it is a ``--check-equivalence`` without a value."""
     has_value = re.fullmatch(r"[-+]?[\d.]+", "".join(args[place + 1 : place + 2]))

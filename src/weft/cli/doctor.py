@@ -19,7 +19,7 @@ def doctor(
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Also check NCCL between the hosts. Its traffic is not encrypted.")
     ] = False,
-    timeout: Annotated[float, typer.Option(help="Seconds after which a single check fails.")] = 90,
+    deadline: Annotated[float, typer.Option(help="Seconds after which a single check fails.")] = 90,
     json_: Json = False,
     verbose: Verbose = False,
 ) -> None:
@@ -36,7 +36,7 @@ def doctor(
     progress = PipedConsole(stderr=True)
     with progress.status("Starting") as status:
         show = status.update if progress.is_terminal else progress.print
-        findings = diagnose(hosts, insecure, timeout, lambda name: show(f"Checking {name}"), env)
+        findings = diagnose(hosts, insecure, deadline, lambda name: show(f"Checking {name}"), env)
     console = PipedConsole(stderr=json_)
     console.width = console.width if console.is_terminal else 120
     console.print(render(findings))

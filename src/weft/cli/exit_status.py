@@ -10,7 +10,7 @@ import time
 
 import typer
 
-from weft.cli.arguments import UsageError
+from weft.cli.arguments import UsageError, given_value
 from weft.cli.console import SIGPIPE_STATUS, PipedConsole, discard_output, print_json
 from weft.errors import ConfigError, RunFolderError, WeftError, remedy_for
 from weft.utils.safe_text import sanitize
@@ -64,7 +64,7 @@ def _report_usage_error(error: UsageError) -> int:
         return error.exit_code
     text = error.format_message().rstrip(".")
     names = [*getattr(getattr(error, "param", None), "opts", ())]
-    given = _value_of(names)
+    given = given_value(names, sys.argv)
     if given is not None:
         text = f"{names[0]} {given!r} is invalid. {as_remedy(error.message)}"
     command, context = list[str](), getattr(error, "ctx", None)
@@ -74,15 +74,6 @@ def _report_usage_error(error: UsageError) -> int:
     _report_error(ConfigError(f"{text} For usage, run: {weft_command(*command, '--help')}"))
     _print_error(sanitize(text), "UsageError")
     return error.exit_code
-
-
-def _value_of(names: list[str]) -> str | None:
-    """Return the command-line value of the option with one of these ``names``, or None if it was not given."""
-    for arg, following in zip(sys.argv, [*sys.argv[1:], ""], strict=True):
-        name, equals, value = arg.partition("=")
-        if name in names:
-            return value if equals else following
-    return None
 
 
 def _find_own_packages() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperCommand
 
 from weft.cli.arguments import Env, Metrics, PatternSettings, UsageError, Verbose, with_default_steps
+from weft.cli.command_classes import Command
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.settings.run_settings import SETTINGS
@@ -15,12 +15,12 @@ from weft.settings.run_settings import SETTINGS
 WORKERS_PER_NODE = ("--nproc-per-node", "--nproc_per_node")
 
 
-class LaunchCommand(TyperCommand):
+class LaunchCommand(Command):
     """A command that also takes torchrun's options, and explains why those of `weft run` do not apply to scripts."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, self._rewrite_options(args))
+            return super().parse_args(ctx, self._rewrite_options(ctx, args))
         except UsageError as error:
             flag = getattr(error, "option_name", "")
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
@@ -30,16 +30,14 @@ class LaunchCommand(TyperCommand):
                 ) from None
             raise
 
-    def _rewrite_options(self, args: list[str]) -> list[str]:
+    def _rewrite_options(self, ctx: Any, args: list[str]) -> list[str]:
         """Wrap each of torchrun's options in ``--torchrun=``. Weft's own names win over torchrun's abbreviations.
 
         Arguments after the script's name belong to the script, and are left unchanged.
         """
         from weft.scripts.launch.torchrun_options import find_option
 
-        own = {flag: not getattr(each, "is_flag", True) for each in self.params for flag in each.opts} | {
-            "--help": False
-        }
+        own = {flag: not getattr(each, "is_flag", True) for each in self.get_params(ctx) for flag in each.opts}
         options: list[str] = []
         rest = list(args)
         while rest and rest[0].startswith("-") and rest[0] not in ("-", "--"):
@@ -70,7 +68,7 @@ def launch(
         int | None,
         typer.Option("--workers", "-w", "--nproc-per-node", "--nproc_per_node", help="Number of workers. [default: 1]"),
     ] = None,
-    hosts: Annotated[str, typer.Option(metavar="HOSTS", help=SETTINGS["hosts"].help, show_default=False)] = "",
+    hosts: Annotated[str, typer.Option(metavar="NAMES", help=SETTINGS["hosts"].help, show_default=False)] = "",
     env: Env = None,
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow the unencrypted traffic of Gloo and NCCL between hosts.")

@@ -30,7 +30,7 @@ def serve(
         str, typer.Option(metavar="HOST:PORT", help="The address that sites connect to.")
     ] = "127.0.0.1:7700",
     quorum: Annotated[int, typer.Option(help="The updates that a round needs. 0 is a majority of its sites.")] = 0,
-    timeout: Annotated[float, typer.Option(help="Seconds that a round waits for a site's answer.")] = 600.0,
+    deadline: Annotated[float, typer.Option(help="Seconds that a round waits for a site's answer.")] = 600.0,
     wait: Annotated[float, typer.Option(help="Seconds to wait for a quorum of sites to connect.")] = 3600.0,
     compress: Compress = None,
     *,
@@ -47,7 +47,7 @@ def serve(
 
     reject_urls(roster=roster, key=key, run_dir=run_dir)
     own = {"roster": roster.absolute(), "key": key.absolute(), "listen": listen, "quorum": quorum}
-    own |= {"timeout_s": timeout, "wait_s": wait}
+    own |= {"timeout_s": deadline, "wait_s": wait}
     o = [*o, *(f"sites.{name}={value}" for name, value in own.items()), *[f"compress={compress}"] * bool(compress)]
     session, config = open_run(task, t, "federated", o, "local", settings | {"workers": 1, "partition": "shuffle"})
     with session, open_terminal(json_, quiet=False) as terminal:

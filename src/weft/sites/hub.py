@@ -115,7 +115,7 @@ class Hub:
 
         try:
             if late := self.wait_for(awaited, self.timeout_s, can_stop):
-                self.emit("warning", text=f"No answer from {', '.join(late)} in time (--timeout {self.timeout_s:g}).")
+                self.emit("warning", text=f"No answer from {', '.join(late)} in time (--deadline {self.timeout_s:g}).")
         finally:
             self._requests = {}
         return self._answers

@@ -55,7 +55,7 @@ class Sites:
         reject_urls(roster=self.roster, key=self.key)
         if self.quorum < 0:
             raise ConfigError(f"quorum={self.quorum} is invalid. Use a number of sites, or 0 for a majority.")
-        for name, seconds in (("timeout", self.timeout_s), ("wait", self.wait_s)):
+        for name, seconds in (("deadline", self.timeout_s), ("wait", self.wait_s)):
             if not 0 < seconds < math.inf:
                 raise ConfigError(f"{name}={seconds:g} is invalid. Use a positive number of seconds.")
 

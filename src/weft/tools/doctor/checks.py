@@ -58,7 +58,7 @@ def diagnose(
 ) -> list[Finding]:
     """Check this machine or ``hosts``, and then train with each pattern. ``on_begin`` gets the name of each check."""
     if not 1 <= timeout_s <= 86_400:
-        raise ConfigError(f"--timeout {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
+        raise ConfigError(f"--deadline {timeout_s:g} is invalid. Use a number of seconds from 1 to 86400.")
     if insecure and not hosts:
         raise Incompatible("--insecure allows unencrypted traffic between hosts. Add --hosts, or remove the option.")
     slots, findings = parse_hosts(hosts) if hosts else {"": 1}, list[Finding]()
@@ -145,7 +145,7 @@ class Examiner(Observer):
             why = one_line(error.message if isinstance(error, WeftError) else f"{type(error).__name__}: {error}")
             if expired.is_set():
                 why = f"No result within {self.timeout_s:g} s."
-                remedy += " On a slow or busy machine, raise --timeout."
+                remedy += " On a slow or busy machine, raise --deadline."
             printed = one_line(re.sub(f"{COMPUTES_ON}.*", "", "\n".join(self._printed.values())))
             found = Finding("failed", why + f" Last output: {printed}" * bool(printed))
         computed = (re.findall(f"{COMPUTES_ON}(.*)", text) for member, text in self._printed.items() if member >= 0)
