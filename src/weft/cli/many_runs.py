@@ -25,7 +25,7 @@ from weft.config import CHAOS_SETTINGS, COMPARISON_SETTINGS
 from weft.settings.run_settings import takes_settings
 
 
-@takes_settings((*COMPARISON_SETTINGS, "hosts", "env", "insecure"), unset={"workers": "2"})
+@takes_settings((*COMPARISON_SETTINGS, "hosts", "env", "insecure", "track"), unset={"workers": "2"})
 def compare(
     task: Annotated[str, typer.Argument(help="A task, as for `weft run`, or a script, as for `weft launch`.")],
     t: TaskSettings,
@@ -102,8 +102,7 @@ def compare(
     from weft.clusters.interrupts import Interrupts
     from weft.settings.options import parse_assignments
     from weft.tools.comparison.api import compare as race
-    from weft.tools.comparison.folder import PAGE
-    from weft.tools.comparison.table import ComparisonDisplay, render
+    from weft.tools.comparison.table import ComparisonDisplay, print_comparison
 
     if data is not None:
         t = [*t, data_option(data)]
@@ -128,27 +127,15 @@ def compare(
             interrupts=Interrupts(lasting=True),
             **settings,
         )
-    console.print(render(found))
-    console.print(f"page  {Path(found.folder, PAGE).absolute()}", markup=False, highlight=False, soft_wrap=True)
-    if command := found.advice.command:
-        where = " Replace --workers with --hosts to use your own machines." * (
-            bool(network) and not found.advice.use_one_process
-        )
-        console.print(
-            f"\nTo train, run this command.{where}\n{command}",
-            markup=False,
-            highlight=False,
-            emoji=False,
-            soft_wrap=True,
-        )
+    print_comparison(found, console)
     if json_:
         print_json(found.as_json())
 
 
 @takes_settings(
-    COMPARISON_SETTINGS,
-    left_open=COMPARISON_SETTINGS,
-    unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes"},
+    (*COMPARISON_SETTINGS, "track"),
+    left_open=(*COMPARISON_SETTINGS, "track"),
+    unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes", "track": "those of --study, or none"},
 )
 def tune(
     t: TaskSettings,
@@ -226,8 +213,7 @@ def tune(
 
     if data is not None:
         t = [*t, data_option(data)]
-    live = StudyDisplay(PipedConsole(stderr=json_))
-    with live.status:
+    with StudyDisplay(PipedConsole(stderr=json_)) as live:
         found = search(
             task,
             split_assignments(space),

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self
 
+from rich.console import Console
+
 from weft.errors import ConfigError
 from weft.events import Event
 from weft.plan import Plan
@@ -37,7 +39,8 @@ class ApiObserver(Observer):
                 f"observer={observer!r} has none of the methods {', '.join(METHODS)}. Pass an instance of a subclass "
                 "of weft.Observer."
             )
-        self._display = None if quiet else _open_display()
+        console = progress_console(quiet)
+        self._display = RunDisplay(console, in_notebook()) if console else None
 
     def __enter__(self) -> Self:
         return self
@@ -71,13 +74,13 @@ class ApiObserver(Observer):
                 hear(*arguments)
 
 
-def _open_display() -> RunDisplay | None:
-    """Return a display for the notebook or terminal, or None if there is neither.
+def progress_console(quiet: bool) -> Console | None:
+    """Return a console for the notebook or terminal, or None if there is neither.
 
     Only the main thread gets one, because the displays of concurrent runs would overwrite each other.
     """
-    if threading.current_thread() is not threading.main_thread():
+    if quiet or threading.current_thread() is not threading.main_thread():
         return None
     if in_notebook():
-        return RunDisplay(cell_console(), notebook=True)
-    return RunDisplay(SafeConsole(stderr=True)) if is_terminal(sys.stderr) else None
+        return cell_console()
+    return SafeConsole(stderr=True) if is_terminal(sys.stderr) else None

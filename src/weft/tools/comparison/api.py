@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,11 +11,14 @@ from typing import TYPE_CHECKING, Any
 from weft.clusters.host_list import parse_env, parse_hosts
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.virtual_hosts import why_not
-from weft.config import COMPARISON_SETTINGS
+from weft.config import COMPARISON_SETTINGS, Config, TaskRef
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Incompatible, Interrupted, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
+from weft.report.audience import progress_console
+from weft.report.notebook import in_notebook
+from weft.report.trackers import check_trackers, parse_trackers
 from weft.scripts.launch.trials import is_script, reject_task_settings
 from weft.settings.run_settings import DEFAULTS
 from weft.tools.comparison.checks import MBIT, add_own_measurements, check_predictions
@@ -25,6 +29,7 @@ from weft.tools.comparison.local import OnHosts
 from weft.tools.comparison.results import Comparison
 from weft.tools.comparison.script_trials import BUDGETS, DEFAULT_PATTERNS, ScriptTrials
 from weft.tools.comparison.shaped_network import ShapedNetwork, trial_environment
+from weft.tools.comparison.table import ComparisonDisplay, print_comparison
 from weft.tools.comparison.task_trials import TaskTrials
 from weft.tools.comparison.trials import ComparisonRequest, Watcher
 
@@ -65,6 +70,8 @@ def compare(
     checks: bool = True,
     baseline: bool = True,
     run_dir: str | Path | None = None,
+    track: str | Sequence[str] = "",
+    quiet: bool = False,
     watcher: Watcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Comparison:
@@ -92,7 +99,9 @@ def compare(
         baseline: Whether to also train in a single process, and report each pattern's speedup over that. A
             comparison with ``privacy`` or ``secure`` has no baseline.
         run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
-        watcher: Receives progress callbacks.
+        track: The trackers to log to. Each run is logged after it ends, so that its timing is not affected.
+        quiet: Whether to hide the progress, which is otherwise shown in a terminal or a notebook.
+        watcher: Receives progress callbacks, in place of that display.
         interrupts: The signal handler to use instead of a new one.
 
     Returns:
@@ -112,6 +121,8 @@ def compare(
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     reject_urls(task=task, run_dir=run_dir)
+    trackers = parse_trackers(track or "")
+    check_trackers(Config(task=TaskRef(name=""), pattern="", track=",".join(trackers)))
     if rounds < 0:
         raise ConfigError(
             f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "
@@ -158,16 +169,23 @@ def compare(
     if baseline and workers > 1 and not protection_of(*entries):
         entries.append(Entry(BASELINE, "allreduce", {}))
     asked = ComparisonRequest(
-        name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default
+        name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown, is_default, trackers
     )
-    trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher or Watcher(), interrupts)
+    console = progress_console(quiet or watcher is not None)
+    display = ComparisonDisplay(console) if console else None
+    watcher = watcher or display or Watcher()
+    trials = (ScriptTrials if of_script else TaskTrials)(asked, place, folder, watcher, interrupts)
     if not hosts and workers > (cores := int(usable_cores())):
         trials.warnings.append(
             f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
             "on dedicated machines."
         )
         trials.watcher.on_warning(trials.warnings[-1])
-    with interrupts, trials.opened() if isinstance(trials, ScriptTrials) else place:
+    with (
+        display or contextlib.nullcontext(),
+        interrupts,
+        trials.opened() if isinstance(trials, ScriptTrials) else place,
+    ):
         trials.make_plans()
         make_folder(folder)
         save(trials.result(), folder)
@@ -188,7 +206,9 @@ def compare(
         from weft.tools.comparison.page import write_page  # imported late, because jinja2 is slow to load
 
         write_page(found, folder)
-        return found
+    if console and not in_notebook():  # a notebook displays the returned value
+        print_comparison(found, console)
+    return found
 
 
 def length_of(**given: float | None) -> dict[str, float]:

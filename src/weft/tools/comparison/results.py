@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from weft.report.measurement import Goal, Trial
+from weft.report.notebook import PrintedResult
 from weft.tools.comparison.entries import BASELINE
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import assignments
@@ -134,11 +135,12 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return self.seconds if self.measured is None else self.measured
 
 
-class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The result of ``weft.compare``, with one row per entry of `--patterns`, in the given order.
 
     Iterate over it to get the rows, or look one up by its entry, as in ``comparison["localsgd"]``. The row of
-    the single process is not among them, but in ``baseline``.
+    the single process is not among them, but in ``baseline``. It prints, and displays in a notebook, as the table of
+    `weft compare`.
     """
 
     task: str
@@ -160,6 +162,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     baseline: Row | None = None
     is_script: bool = False  # ``task_options`` then holds the script's "args" and the "metrics"
     version: int = 1
+
+    _printer = "weft.tools.comparison.table:print_comparison"
 
     def __iter__(self) -> Iterator[Row]:
         return iter(self.rows)

@@ -6,12 +6,12 @@ import math
 import re
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 from statistics import median
 
 from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.markup import escape
-from rich.status import Status
 from rich.table import Table
 from rich.text import Text
 
@@ -24,7 +24,9 @@ from weft.report.formatting import (
     format_share,
 )
 from weft.report.measurement import Goal, Trial
+from weft.report.status_display import StatusDisplay
 from weft.tools.comparison.checks import MBIT
+from weft.tools.comparison.folder import PAGE
 from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
 from weft.tools.comparison.trials import Watcher
 
@@ -36,46 +38,44 @@ MEMORY = " Step memory is the peak of a step in one worker, without Python and t
 STOPPED = " (stopped early)"
 
 
-class ComparisonDisplay(Watcher):
+class ComparisonDisplay(StatusDisplay, Watcher):
     """Live progress of a comparison. If the output is not a terminal, only the finished runs are printed."""
 
-    def __init__(self, console: Console) -> None:
-        self.console = console
-        self.status = Status("Planning each pattern", console=console)
-        self.doing = self.left = ""
-
-    def __enter__(self) -> ComparisonDisplay:
-        self.status.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.status.stop()
+    first_status = "Planning each pattern"
+    doing = ""
+    left = ""
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
         self.doing = f"{entry}, {number} of {of}"
-        self.status.update(self.doing + self.left)
+        self.set_status(self.doing + self.left)
 
     def on_progress(self, part: float) -> None:
-        self.status.update(f"{self.doing}: {format_share(min(1.0, part))}{self.left}")
+        self.set_status(f"{self.doing}: {format_share(min(1.0, part))}{self.left}")
 
     def on_eta(self, seconds: float) -> None:
         self.left = f" · about {format_seconds(math.ceil(seconds))} left in total" if seconds > 0 else ""
 
     def on_trial(self, entry: str, trial: Trial) -> None:
         trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
-        self._print(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
+        self.print(f"{entry}: {last_metrics(trial)} after {trained}{self.left}")
 
     def on_failure(self, entry: str, why: str) -> None:
-        self._print(f"{entry}: skipped: {why}")
-
-    def on_warning(self, text: str) -> None:
-        self._print(f"warning: {text}")
+        self.print(f"{entry}: skipped: {why}")
 
     def on_check(self, entry: str) -> None:
-        self.status.update(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
+        self.set_status(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
 
-    def _print(self, text: str) -> None:
-        self.console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+def print_comparison(found: Comparison, console: Console) -> None:
+    """Print the results. The last line is the command that follows the recommendation."""
+    console.print(render(found))
+    text = f"page  {Path(found.folder, PAGE).absolute()}"
+    if found.advice.command:
+        text += "\n\nTo train, run this command."
+        if found.asked_network and not found.advice.use_one_process:
+            text += " Replace --workers with --hosts to use your own machines."
+        text += f"\n{found.advice.command}"
+    console.print(Text(text), soft_wrap=True)
 
 
 def render(found: Comparison) -> RenderableType:

@@ -20,12 +20,14 @@ import msgspec
 from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
 from weft.report.measurement import Goal, Trial
+from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
 from weft.tools.comparison.entries import BASELINE, Entry, parse_entry
 from weft.tools.comparison.folder import save
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings
 from weft.tools.comparison.results import Comparison, Prediction, Row, device_warnings
 from weft.tools.comparison.time_limit import is_far_behind
+from weft.tools.comparison.tracking import log_run
 
 MAX_AUTO_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
 #: The entry that is added if allreduce spends at least this fraction of its time on the network.
@@ -79,6 +81,7 @@ class ComparisonRequest:
     code: str = ""
     max_slowdown: float | None = None
     may_add: bool = False
+    trackers: Sequence[str] = ()
 
 
 class Trials(ABC):
@@ -256,6 +259,8 @@ class Trials(ABC):
             self.first_error = self.first_error or error
             return
         self.trials[entry.text].append(trial)
+        if self.asked.trackers:
+            log_run(RunFolder(path), self.asked.trackers, self.warnings)
         save(self.result(), self.folder)
         if (took_s := time.monotonic() - self._run_began_s) > trial.seconds:  # otherwise the run was reused
             self._durations.append(took_s)

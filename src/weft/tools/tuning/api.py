@@ -16,11 +16,14 @@ import msgspec
 import optuna
 
 from weft.clusters.interrupts import Interrupts
-from weft.config import COMPARISON_SETTINGS
+from weft.config import COMPARISON_SETTINGS, Config, TaskRef
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
+from weft.report.audience import progress_console
+from weft.report.notebook import in_notebook
+from weft.report.trackers import check_trackers, parse_trackers
 from weft.scripts.launch.trials import is_script
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import Definition, StudyRequest
@@ -34,6 +37,7 @@ from weft.tools.tuning.script_search import check_takes_seed, define_script
 from weft.tools.tuning.search import Search, common_failure
 from weft.tools.tuning.space import check_none_accepted, parse_dimension
 from weft.tools.tuning.storage import JOURNAL, LOCKS, Storage, is_url
+from weft.tools.tuning.terminal import ApiStudyDisplay
 from weft.tools.tuning.watcher import SearchWatcher
 from weft.utils.shell_commands import weft_command
 
@@ -71,6 +75,8 @@ def tune(
     threads: int | None = None,
     loaders: int | str | None = None,
     deadline_s: float | None = None,
+    track: str | Sequence[str] | None = None,
+    quiet: bool = False,
     watcher: SearchWatcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Study:
@@ -95,7 +101,9 @@ def tune(
         study: A folder or a database URL. An existing study is joined, and omitted arguments keep their saved values.
         run_dir: The folder for the trials of a study that is stored in a database.
         show: Whether to only load the study, without training.
-        watcher: Receives progress callbacks.
+        track: The trackers that each trial logs to. The study remembers them, and "none" turns tracking off.
+        quiet: Whether to hide the progress, which is otherwise shown in a terminal or a notebook.
+        watcher: Receives progress callbacks, in place of that display.
         interrupts: The signal handler to use instead of a new one.
 
     Returns:
@@ -115,8 +123,14 @@ def tune(
     """
     settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
     reject_urls(task=task, run_dir=run_dir)
-    watcher = watcher or SearchWatcher()
-    counts = _checked_counts(trials, seeds, parallel, show)
+    console = progress_console(quiet or show or watcher is not None)
+    display = ApiStudyDisplay(console) if console else None
+    watcher = watcher or display or SearchWatcher()
+    changes: dict[str, Any] = _checked_counts(trials, seeds, parallel, show)
+    if track is not None:
+        if show:
+            raise ConfigError("--track has no effect with --show, which does not train. Remove one of them.")
+        changes["track"] = ",".join(parse_trackers(track))
     if isinstance(pattern, Pattern):
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
     metrics = [metric] if isinstance(metric, str) else list(metric)
@@ -138,9 +152,18 @@ def tune(
         arguments=[str(word) for word in args or ()] if of_script else None,
         metrics=metrics,
     )
-    with _quiet_optuna(), interrupts or Interrupts() as signals, _runners() as runners:
-        storage, definition = _open(request, str(study or ""), run_dir, show)
-        if counts.get("seeds", 1) > 1:
+    with (
+        display or contextlib.nullcontext(),
+        _quiet_optuna(),
+        interrupts or Interrupts() as signals,
+        _runners() as runners,
+    ):
+        storage, definition = _open(request, str(study or ""), run_dir, show, watcher, signals)
+        is_new = definition is None
+        if not show:
+            trackers = changes.get("track", definition.track if definition else "")
+            check_trackers(Config(task=TaskRef(name=""), pattern="", track=trackers))
+        if changes.get("seeds", 1) > 1:
             check_takes_seed(definition.request if definition else request, "--seeds")
         if definition is None and of_script:
             definition = define_script(request, dimensions, watcher, signals)
@@ -149,7 +172,9 @@ def tune(
             check_none_accepted(definition.space, space or {})
         if not show:
             check_protection(definition)
-            definition = _join(storage, definition, request, counts)
+            if is_new and storage.url and (saved := storage.reserve(definition)):
+                _find_trials(storage, saved, run_dir)
+            definition = _join(storage, definition, request, changes)
             with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
                 gpus = gpu_names(runners[0].submit(count_gpus).result())
                 resources = Resources(max(1, int(usable_cores())), gpus, parallel)
@@ -165,6 +190,8 @@ def tune(
             write_page(found)
     except RunFolderError as error:  # still return the result
         watcher.on_warning(error.message)
+    if display and not in_notebook():  # a notebook displays the returned value
+        display.show(found, whole=False)
     return found
 
 
@@ -180,13 +207,18 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
 
 
 def _open(
-    request: StudyRequest, study: str, run_dir: str | Path | None, show: bool
+    request: StudyRequest,
+    study: str,
+    run_dir: str | Path | None,
+    show: bool,
+    watcher: SearchWatcher,
+    signals: Interrupts,
 ) -> tuple[Storage, Definition | None]:
     """Return the study's storage and its saved definition, which is None for a new study."""
     if is_url(study):
         url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
         own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
-        storage = Storage(Path(run_dir or own).absolute(), study)
+        storage = Storage(Path(run_dir or own).absolute(), study, watcher.on_warning, signals)
     elif study and run_dir:
         raise ConfigError(
             f"--run-dir applies only to a study in a database. --study {study} already sets the folder for the "
@@ -200,12 +232,7 @@ def _open(
     if (definition := storage.definition()) is not None:
         request.check_same(definition.request, storage.shown)
         if storage.url:
-            storage.folder = storage.folder if run_dir else Path(definition.folder)
-            if not (storage.folder / LOCKS).is_dir():
-                raise RunFolderError(
-                    f"The trials of this study are not in {str(storage.folder)!r}. Every `weft tune` process of a "
-                    "study must use the same shared folder. Set --run-dir to the path of that folder on this host."
-                )
+            _find_trials(storage, definition, run_dir)
     elif show or not (request.task and request.space):
         none = f"The study {storage.shown} does not exist" if study else "No --study was given"
         raise ConfigError(
@@ -217,11 +244,21 @@ def _open(
     return storage, definition
 
 
-def _join(storage: Storage, own: Definition, request: StudyRequest, counts: Mapping[str, int]) -> Definition:
+def _find_trials(storage: Storage, definition: Definition, run_dir: str | Path | None) -> None:
+    """Point ``storage`` to the folder of an existing study in a database."""
+    storage.folder = storage.folder if run_dir else Path(definition.folder)
+    if not (storage.folder / LOCKS).is_dir():
+        raise RunFolderError(
+            f"The trials of this study are not in {str(storage.folder)!r}. Every `weft tune` process of a "
+            "study must use the same shared folder. Set --run-dir to the path of that folder on this host."
+        )
+
+
+def _join(storage: Storage, own: Definition, request: StudyRequest, changes: Mapping[str, Any]) -> Definition:
     """Create the study or join the existing one, and return its saved definition.
 
-    ``own`` is saved only if the study has no definition yet. ``counts`` overrides the saved numbers of trials and
-    seeds. Raise ConfigError if the request or the task's code differs from the saved study.
+    ``own`` is saved only if the study has no definition yet. ``changes`` overrides the saved trials, seeds and
+    trackers. Raise ConfigError if the request or the task's code differs from the saved study.
     """
     code = code_of(own.request.task, own.request.arguments is not None)
     with storage.locked():
@@ -232,7 +269,7 @@ def _join(storage: Storage, own: Definition, request: StudyRequest, counts: Mapp
                 f"The code of {saved.request.task} has changed since the study {storage.shown} began. New trials "
                 "would not be comparable with the earlier ones. Restore the code, or choose another --study."
             )
-        definition = msgspec.structs.replace(saved, **counts)
+        definition = msgspec.structs.replace(saved, **changes)
         storage.define(definition)
     return definition
 
@@ -243,7 +280,7 @@ def _work(search: Search, interrupts: Interrupts) -> None:
     interrupts.training = True  # from here on, signals are counted instead of raising
     try:
         search.run(interrupts)
-    except (Interrupted, RunFolderError, DeadlineExceeded) as error:
+    except (Interrupted, RunFolderError, ConfigError, DeadlineExceeded) as error:
         raise type(error)(f"{error.message.rstrip('.')}. Resume with: {command}") from error
 
 

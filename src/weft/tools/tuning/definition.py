@@ -78,7 +78,7 @@ class RunArguments(NamedTuple):
     settings: dict[str, Any]
     request: StudyRequest = StudyRequest()
 
-    def script(self) -> ScriptSpec:
+    def script(self, track: str = "") -> ScriptSpec:
         """Return the settings of a script's trial.
 
         Each searched value replaces ``{name}`` in the script's arguments. Otherwise it is appended as ``--name VALUE``.
@@ -94,7 +94,10 @@ class RunArguments(NamedTuple):
         return ScriptSpec(
             command=[self.task, *(word.replace(SEED, str(settings.get("seed", 0))) for word in words)],
             request=ScriptRequest(
-                pattern=settings.get("pattern", DEFAULT_PATTERN), options=options, deadline_s=settings.get("deadline_s")
+                pattern=settings.get("pattern", DEFAULT_PATTERN),
+                options=options,
+                track=track or None,
+                deadline_s=settings.get("deadline_s"),
             ),
             threads=settings["threads"],
             metrics=self.request.metrics,
@@ -138,6 +141,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         code: A digest of the task's source.
         cwd: The directory that the task's relative paths are resolved against.
         folder: The folder that holds the trials.
+        track: The trackers that the trials log to, separated by commas.
     """
 
     request: StudyRequest
@@ -148,6 +152,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     code: str = ""
     cwd: str = ""
     folder: str = ""
+    track: str = ""
     format: int = FORMAT
 
     @property

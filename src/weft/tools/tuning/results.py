@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from weft.report.notebook import PrintedResult
 from weft.tools.tuning.definition import Definition
 from weft.tools.tuning.goals import pareto_front, ranked
 from weft.tools.tuning.space import Params
@@ -74,9 +75,9 @@ def trial_folder(study: Path, number: int) -> Path:
     return study / f"trial-{number:04d}"
 
 
-@dataclass(frozen=True)
-class Study:
-    """The result of ``weft.tune``.
+@dataclass(frozen=True, repr=False)
+class Study(PrintedResult):
+    """The result of ``weft.tune``. It prints, and displays in a notebook, as the table of `weft tune`.
 
     Attributes:
         trials: All trials, indexed by number.
@@ -87,6 +88,8 @@ class Study:
     trials: list[Trial]
     importance: dict[str, float]
     folder: Path
+
+    _printer = "weft.tools.tuning.terminal:print_study"
 
     @property
     def searched(self) -> list[Trial]:

@@ -96,7 +96,7 @@ def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts
         if not RunFolder.holds_run(path):
             start(config, session, observer, path, interrupts)
         elif folder.result() is None:
-            saved = msgspec.structs.replace(folder.config(), task=config.task)
+            saved = msgspec.structs.replace(folder.config(), task=config.task, track=config.track)
             resume_with(saved, folder, session, observer, interrupts, this_launch(), (), brings_task=True)
     events = list(read_events(folder.events))
     measured, curve = read_trial(events, str(path)), Curve(CURVE_POINTS)

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import IO, Any
 
+import msgspec
+
 from weft.clusters.interrupts import Interrupts
 from weft.errors import (
     CheckpointError,
@@ -82,6 +84,7 @@ class Search:
         self.error: WeftError | None = None  # raised once the running trials have saved their checkpoints
         self._last_activity: tuple[object, float] = (None, 0.0)
         self._read()
+        self._track = self.definition.track  # a later launcher may choose a tracker that is not installed here
         self._failed_before = sum(trial.state == "failed" for trial in self.trials)  # their cause may be fixed by now
 
     def run(self, interrupts: Interrupts) -> None:
@@ -90,6 +93,12 @@ class Search:
             while self._turn(interrupts.count):
                 futures = [each.future for each in self.running.values()]
                 wait(futures, TURN_S, FIRST_COMPLETED) if futures else self._wait_for_others()
+        except WeftError:  # the storage may have failed, but the running trials can still save their checkpoints
+            for each in self.running.values():
+                each.interrupts.count = 1
+            while interrupts.count < 2 and not all(each.future.done() for each in self.running.values()):
+                time.sleep(0.05)
+            raise
         finally:
             for each in self.running.values():
                 each.interrupts.count = 2
@@ -271,10 +280,12 @@ class Search:
         observer = ProgressObserver(partial(self.progress.__setitem__, trial.number), self.warnings)
         path, runner = trial_folder(self.storage.folder, trial.number), self._free_runner(allocation)
         if self.definition.request.arguments is None:
+            config = msgspec.structs.replace(config, track=self._track)
             future = runner.submit(partial(train, config, path, observer, interrupts), allocation.gpus)
         else:
             goals = [goal.metric for goal in self.definition.goals]
-            future = runner.call(train_script, arguments.script(), goals, allocation.gpus, path, observer, interrupts)
+            script = arguments.script(self._track)
+            future = runner.call(train_script, script, goals, allocation.gpus, path, observer, interrupts)
         self.running[trial.number] = Running(lock, runner, allocation, interrupts, future)
         return True
 

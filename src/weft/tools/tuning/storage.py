@@ -7,31 +7,37 @@ marked as running but is not locked has therefore been abandoned. No heartbeat i
 from __future__ import annotations
 
 import fcntl
+import functools
 import time
-from collections.abc import Iterator
+import warnings
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any, TypeVar, cast
 
 import msgspec
 import optuna
-from optuna.exceptions import DuplicatedStudyError, OptunaError
+from optuna.exceptions import DuplicatedStudyError
 from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, JournalStorage
 from optuna.trial import TrialState
 
-from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, remedy_for
+from weft.clusters.interrupts import Interrupts
+from weft.errors import DeadlineExceeded, RunFolderError, WeftError, remedy_for
 from weft.events import truncate_partial_line
 from weft.storage.bounded_json import TOO_DEEP, is_too_deep
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import FORMAT, Definition
 from weft.tools.tuning.results import Trial, trial_folder
 from weft.tools.tuning.sampling import directions, frozen
+from weft.utils.safe_text import hide_passwords
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 JOURNAL, LOCKS = "study.journal", ".locks"
 KEY = "weft"  # the key of Weft's user attributes in Optuna, and the default study name
 LOCK_S = 120.0
+CREATION_S = 10.0  # the wait for another launcher to define the study that it has just created
 STATES = {"finished": TrialState.COMPLETE, "pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
 
 
@@ -64,6 +70,19 @@ class _JournalGuard(JournalFileOpenLock):
         pass
 
 
+def _operation(method: F) -> F:
+    """Decorate a method that uses Optuna's storage. It must be idempotent, because a database may need a retry."""
+
+    @functools.wraps(method)
+    def call(self: Storage, *args: Any) -> Any:
+        if self._database:
+            return self._database.call(lambda: method(self, *args))
+        with self._explained():
+            return method(self, *args)
+
+    return cast(F, call)
+
+
 class Storage:
     """The storage of a study's definition and trials. Call the methods that write only inside ``with locked()``.
 
@@ -71,55 +90,88 @@ class Storage:
         folder: The folder for the study's locks and runs.
         url: A database URL, which may end in #NAME to select one of several studies. If it is empty, the study is
             stored in a journal file in ``folder``.
+        warn: Called when the database becomes unavailable.
+        interrupts: The signal handler that can end a wait for the database.
     """
 
-    def __init__(self, folder: Path, url: str = "") -> None:
+    def __init__(
+        self,
+        folder: Path,
+        url: str = "",
+        warn: Callable[[str], None] = warnings.warn,
+        interrupts: Interrupts | None = None,
+    ) -> None:
         self.folder, self.url = folder, url
-        self._database = DatabaseURL(url)
-        self.shown = self._database.shown or str(folder)
-        self._name = self._database.name or KEY
+        parsed = DatabaseURL(url)
+        self.shown = parsed.shown or str(folder)
+        self._name = parsed.name or KEY
+        self._lock_s = LOCK_S
+        self._database = None
+        if url:
+            from weft.tools.tuning.database import OUTAGE_S, Database  # SQLAlchemy is slow to load
+
+            self._database = Database(parsed, warn, interrupts or Interrupts())
+            self._lock_s += OUTAGE_S  # the lock's holder may be waiting for the database
         self._backend: optuna.storages.BaseStorage | None = None
 
     # -- reading
 
+    @_operation
     def definition(self) -> Definition | None:
         """Return the study's definition, or None if the study does not exist yet."""
         if not self.url and not (self.folder / JOURNAL).exists():
             return None
-        with self._explained():
-            names = optuna.get_all_study_names(self._connect())
-            if self._name not in names and (self.url or not names):
-                return None
-            study = self._study()
-            if (saved := study.user_attrs.get(KEY)) is None and not study.get_trials(deepcopy=False):
-                return None
-            if saved is None or saved["format"] != FORMAT:
-                by = f"another version of Weft (format {saved['format']}, not {FORMAT})" if saved else "another program"
-                raise RunFolderError(
-                    f"The study {self.shown} was written by {by}. "
-                    "Open it with that software, or choose another --study."
-                )
-            return _convert(saved, Definition)
+        names = optuna.get_all_study_names(self._connect())
+        if self._name not in names and (self.url or not names):
+            return None
+        study = self._study()
+        has_trials = bool(study.get_trials(deepcopy=False))  # read first, as another launcher may be creating the study
+        saved = study.user_attrs.get(KEY)
+        if saved is None and not has_trials:
+            return None
+        if saved is None or saved["format"] != FORMAT:
+            by = f"another version of Weft (format {saved['format']}, not {FORMAT})" if saved else "another program"
+            raise RunFolderError(
+                f"The study {self.shown} was written by {by}. Open it with that software, or choose another --study."
+            )
+        return _convert(saved, Definition)
 
+    @_operation
     def trials(self) -> list[Trial]:
-        with self._explained():
-            return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
+        return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
+    @_operation
     def unreported_trials(self) -> set[int]:
         """Return the numbers of the trials whose final state has not been reported to Optuna yet."""
-        with self._explained():
-            return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
+        return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
 
     # -- writing
 
-    def define(self, definition: Definition) -> None:
-        with self._explained():
-            with suppress(DuplicatedStudyError):  # an existing study is getting more trials or seeds
-                optuna.create_study(
-                    storage=self._connect(), study_name=self._name, directions=directions(definition.goals)
-                )
-            self._study().set_user_attr(KEY, msgspec.to_builtins(definition))
+    def reserve(self, definition: Definition) -> Definition | None:
+        """Create an empty study in the database, or return the definition of a launcher that has just created it.
 
+        This needs no lock. Launchers that start together share no lock until they have agreed on a folder.
+        """
+        if not self._create(definition):
+            until = time.monotonic() + CREATION_S
+            while self.definition() is None and time.monotonic() < until:
+                time.sleep(0.1)
+        return self.definition()
+
+    @_operation
+    def _create(self, definition: Definition) -> bool:
+        with suppress(DuplicatedStudyError):
+            optuna.create_study(storage=self._connect(), study_name=self._name, directions=directions(definition.goals))
+            return True
+        return False
+
+    @_operation
+    def define(self, definition: Definition) -> None:
+        if not self.url:
+            self._create(definition)
+        self._study().set_user_attr(KEY, msgspec.to_builtins(definition))
+
+    @_operation
     def add(self, trial: Trial, definition: Definition) -> None:
         if (folder := trial_folder(self.folder, trial.number)).exists():
             raise RunFolderError(
@@ -128,33 +180,37 @@ class Storage:
             )
         new = frozen(trial, definition)
         new.set_user_attr(KEY, msgspec.to_builtins(trial))
-        with self._explained():
-            self._study().add_trial(new)
+        study = self._study()
+        if self._database:
+            self._database.wait_for_commits(self._name)
+        if len(study.get_trials(deepcopy=False)) <= trial.number:  # an earlier attempt may have added it
+            study.add_trial(new)
 
+    @_operation
     def update(self, trial: Trial) -> None:
-        with self._explained():
-            backend = self._connect()
-            key = backend.get_trial_id_from_study_id_trial_number(
-                backend.get_study_id_from_name(self._name), trial.number
-            )
-            backend.set_trial_user_attr(key, KEY, msgspec.to_builtins(trial))
+        backend = self._connect()
+        key = backend.get_trial_id_from_study_id_trial_number(backend.get_study_id_from_name(self._name), trial.number)
+        backend.set_trial_user_attr(key, KEY, msgspec.to_builtins(trial))
 
+    @_operation
     def tell(self, trial: Trial, definition: Definition) -> None:
         values = [trial.metrics[goal.metric] for goal in definition.goals] if trial.state == "finished" else None
-        with self._explained():
-            self._study().tell(trial.number, values, STATES[trial.state])
+        self._study().tell(trial.number, values, STATES[trial.state], skip_if_finished=True)
 
     # -- locks
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        until = time.monotonic() + LOCK_S
+        began = time.monotonic()
         while (lock := self.claim("study")) is None:
-            if time.monotonic() > until:
+            waited_s = time.monotonic() - began
+            if waited_s > self._lock_s:
                 raise DeadlineExceeded(
-                    f"Another `weft tune` process has held the lock of the study {self.shown} for {LOCK_S:g} s. That "
-                    "process may be suspended. Resume or kill it."
+                    f"Another `weft tune` process has held the lock of the study {self.shown} for {waited_s:.0f} s. "
+                    "That process may be suspended. Resume or kill it."
                 )
+            if self.url and waited_s > 1:
+                self.definition()  # if an outage delays the lock's holder, report it and time out here too
             time.sleep(0.01)
         with lock:
             yield
@@ -182,8 +238,8 @@ class Storage:
         )
 
     def _connect(self) -> optuna.storages.BaseStorage:
-        if self._backend is None and self.url:
-            self._backend = optuna.storages.get_storage(self._database.address)
+        if self._backend is None and self._database:
+            self._backend = self._database.connect()
         elif self._backend is None:
             path = self.folder / JOURNAL
             journal = JournalFileBackend(str(path), _JournalGuard(path))
@@ -204,18 +260,8 @@ class Storage:
         except OSError as error:
             remedy = remedy_for(error) or "The study needs a file system that supports locks (flock)"
             raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {remedy}.") from error
-        # each database driver has its own exceptions, and a damaged journal can raise anything
-        except Exception as error:
-            cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
-            why = self._database.redact(f"{type(cause).__name__}: {cause}").splitlines()[0]
-            if isinstance(error, RecursionError):  # Optuna decodes a database's JSON before Weft can check its depth
-                why = TOO_DEEP
-            if self.url:
-                raise ConfigError(
-                    f"Cannot use the database {self.shown} ({why}). Check the URL, and that its driver is installed. "
-                    "A study needs an SQL database or a local folder."
-                    + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
-                ) from None  # the driver's error may quote the password
+        except Exception as error:  # a damaged journal can raise anything
+            why = hide_passwords(f"{type(error).__name__}: {error}").splitlines()[0]
             raise RunFolderError(
                 f"{str(self.folder / JOURNAL)!r} is damaged or is not a Weft study ({why}). Restore it from a backup, "
                 "or choose another --study. The run folders of the trials are not affected."

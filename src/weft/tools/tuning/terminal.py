@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from rich import box
 from rich.console import Console
-from rich.status import Status
 from rich.table import Column, Table
 from rich.text import Text
 
 from weft.report.formatting import format_share
+from weft.report.status_display import StatusDisplay
 from weft.report.widgets import braille_curve
 from weft.tools.tuning import table
 from weft.tools.tuning.definition import Definition
@@ -22,26 +22,20 @@ MAX_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
-class StudyDisplay(SearchWatcher):
-    def __init__(self, console: Console) -> None:
-        self.console = console
-        self.status = Status("Checking the task and the search space", console=console)
-        self.metrics: list[str] = []
+class StudyDisplay(StatusDisplay, SearchWatcher):
+    first_status = "Checking the task and the search space"
 
     def on_begin(self, definition: Definition, join_command: str) -> None:
         self.metrics = [goal.metric for goal in definition.goals]
         goals = ", ".join(f"{goal.metric} ({goal.direction})" for goal in definition.goals)
-        self._print(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
-        self._print(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
+        self.print(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
+        self.print(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
         super().on_turn(trials, total, running, warned)
         own = ", ".join(f"trial {number} at {format_share(part)}" for number, part in running.items())
         ended = sum(trial.ended for trial in trials)
-        self.status.update(f"{ended} of {max(total, len(trials))} ended · {own or 'waiting for other launchers'}")
-
-    def on_warning(self, text: str) -> None:
-        self._print(f"warning: {text}")
+        self.set_status(f"{ended} of {max(total, len(trials))} ended · {own or 'waiting for other launchers'}")
 
     def on_end(self, trial: Trial) -> None:
         what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
@@ -51,10 +45,10 @@ class StudyDisplay(SearchWatcher):
         else:
             figures = ", ".join(f"{name} {table.format_goal(name, trial.metrics[name])}" for name in self.metrics)
             how += f" at step {trial.steps}, {figures}"
-        self._print(f"trial {trial.number} ({what}): {how}")
+        self.print(f"trial {trial.number} ({what}): {how}")
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        self._print(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
+        self.print(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
 
     def show(self, study: Study, whole: bool) -> None:
         """Print the results. The last line is the command that reproduces a winning trial."""
@@ -70,17 +64,24 @@ class StudyDisplay(SearchWatcher):
         if len(rows) > shown.row_count:
             hidden = len(rows) - shown.row_count
             more = "1 more trial is" if hidden == 1 else f"{hidden} more trials are"
-            self._print(f"{more} not shown. See the HTML page, or use --show.")
+            self.print(f"{more} not shown. See the HTML page, or use --show.")
         if study.importance:
-            self._print("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
+            self.print("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
             if caveat := importance_caveat(study.ranking):
-                self._print(caveat)
+                self.print(caveat)
         for line in table.remarks(study):
-            self._print(line)
+            self.print(line)
         if (study.folder / PAGE).exists():
-            self._print(f"page  {study.folder / PAGE}")
+            self.print(f"page  {study.folder / PAGE}")
         for words, command in table.winners(study):
-            self._print(f"\n{words}\n{command}")
+            self.print(f"\n{words}\n{command}")
 
-    def _print(self, text: str) -> None:
-        self.console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+class ApiStudyDisplay(StudyDisplay):
+    """The display of ``weft.tune``, which issues warnings as Python warnings."""
+
+    on_warning = SearchWatcher.on_warning
+
+
+def print_study(study: Study, console: Console) -> None:
+    StudyDisplay(console).show(study, whole=False)
