@@ -398,6 +398,7 @@ class ResumedPayload(TypedDict):
     step: int
     pattern: str
     world: int
+    changes: NotRequired[list[str]]  # what the user has changed for this resume
 
 
 class RecoveredPayload(TypedDict):
