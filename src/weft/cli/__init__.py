@@ -10,11 +10,6 @@ from weft.cli import doctor, listings, many_runs, run_folders, scripts, sites, t
 from weft.cli.command_classes import Command, Group
 from weft.cli.exit_status import exit_status_of
 
-
-class TrainingCommand(training.TrainingCommand, Command):
-    """The class of `weft run` and `weft explain`."""
-
-
 app = typer.Typer(
     cls=Group,
     context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 120},
@@ -25,8 +20,8 @@ app = typer.Typer(
     help="Train a PyTorch task with any distributed training pattern. To get started: weft run digits --workers 2",
 )
 app.callback()(listings.common)
-app.command("run", cls=TrainingCommand)(training.run)
-app.command("explain", cls=TrainingCommand)(training.explain)
+app.command("run", cls=training.TrainingCommand)(training.run)
+app.command("explain", cls=training.TrainingCommand)(training.explain)
 app.command(cls=scripts.LaunchCommand, context_settings={"allow_interspersed_args": False})(scripts.launch)
 for command in (
     many_runs.compare,

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperCommand
 
 from weft.cli.arguments import (
     Cluster,
@@ -24,6 +23,7 @@ from weft.cli.arguments import (
     data_option,
     with_default_steps,
 )
+from weft.cli.command_classes import Command
 from weft.cli.console import PipedConsole, Terminal, open_terminal, print_json
 from weft.errors import ConfigError
 from weft.settings.run_settings import takes_settings
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from weft.config import Config
 
 
-class TrainingCommand(TyperCommand):
+class TrainingCommand(Command):
     """A command that lets ``--check-equivalence`` omit its value, which Typer does not support."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -131,6 +131,7 @@ class ServedRun:
         """Complete one round, or end the run because the privacy budget is used up."""
         federation, hub, report = self.federation, self.hub, StepReport()
         begun, sent, number = time.perf_counter(), hub.bytes_sent, federation.round
+        report.record_rates(federation.optimizer)
         while federation.round == number and not self.has_ended:
             self.wait_for_sites()
             try:
