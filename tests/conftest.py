@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import tempfile
 from collections.abc import Iterator
@@ -74,6 +75,17 @@ def split_small_models() -> Iterator[None]:
 def default_split(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split models by their size, as in a user's run."""
     monkeypatch.setattr("weft.driver.request.GRAIN_BYTES", GRAIN_BYTES)
+
+
+@pytest.fixture
+def small_heap() -> Iterator[None]:
+    """Hide existing objects from the garbage collector, which takes seconds to scan the imports of all test files.
+
+    Deferred initialization calls ``gc.collect``. Objects that the test creates are collected as usual.
+    """
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 @pytest.fixture(autouse=True)

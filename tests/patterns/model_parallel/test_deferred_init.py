@@ -100,6 +100,7 @@ def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
         with_its_own_generator,
     ],
 )
+@pytest.mark.usefixtures("small_heap")
 def test_late_is_the_same_as_at_once_whatever_comes_first(make: Callable[[], nn.Module]) -> None:
     truth, drawn = made(make)
     with DeferredInit() as deferred:

@@ -67,6 +67,7 @@ class PureBf16(Regression):
         (PureBf16(), False, set(), "small updates"),
     ],
 )
+@pytest.mark.usefixtures("small_heap")
 def test_only_what_autocast_rounds_is_gathered_in_bf16(task, is_old_run, layers, warning):
     stored = msgspec.to_builtins(make_config(task, BF16, "local", {}, {}, 24, 2, partition="shuffle"))
     if is_old_run:

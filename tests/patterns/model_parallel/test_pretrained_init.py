@@ -15,7 +15,7 @@ from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, why
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap")]
 
 SIZES = {
     "vocab_size": 512,

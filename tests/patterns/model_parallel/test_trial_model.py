@@ -19,7 +19,7 @@ from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.preflight.trial import preflight
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap")]
 
 WIDTH = 128
 PATTERNS = {

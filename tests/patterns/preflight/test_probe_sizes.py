@@ -42,6 +42,7 @@ class Blocks(Regression):
     ],
     ids=lambda pattern: pattern.name,
 )
+@pytest.mark.usefixtures("small_heap")
 def test_probes_use_microbatches_and_autocast(pattern, monkeypatch):
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", 0)
     forward, backward = [], []
@@ -65,6 +66,7 @@ def test_probes_use_microbatches_and_autocast(pattern, monkeypatch):
     assert "loss" not in vars(task)
 
 
+@pytest.mark.usefixtures("small_heap")
 def test_measurements_in_parts_equal_those_of_a_whole_step(monkeypatch):
     whole = facts_of(Blocks(), weft.Tensor())
     monkeypatch.setattr(trial_optimizer, "PART_BYTES", 100)
