@@ -83,10 +83,15 @@ def test_gloo_needs_insecure_and_is_not_encrypted(hosts):
     assert_clean(*hosts)
 
 
-def test_a_launcher_that_is_not_listed_gets_the_model_and_the_trace(hosts):
-    a = hosts[0]
+def test_a_launcher_that_is_not_listed_gets_the_model_and_the_trace(hosts, tmp_path):
+    """With --verbose, it also shows the logs of the remote agents, on stderr only."""
+    a, b, _ = hosts
     a.path("hosts.txt").write_text("b\nc  # a comment\n")
-    Run(a, "--hosts @hosts.txt --trace").finish()
+    log = tmp_path / "stderr"
+    with log.open("w") as stderr:
+        output = Run(a, "--hosts @hosts.txt --trace --verbose", stderr=stderr).finish()
+    assert f"Host b: The agent at {b.address} executes 'start'" in log.read_text()
+    assert "The agent at" not in output
     assert_equals_one_host(a.path("run"), "-w 1")
     spans = [each for each in json.loads(a.path("run/trace.json").read_text())["traceEvents"] if each["ph"] == "X"]
     assert len({span["pid"] for span in spans}) == 2
@@ -128,13 +133,3 @@ def test_no_port_of_a_run_answers_plaintext(hosts):
             assert reply in ("", TLS_ALERT)
     run.finish()
     assert_equals_one_host(run.folder, "-w 1 --steps 200")
-
-
-def test_verbose_shows_the_log_of_a_remote_agent_on_stderr(hosts, tmp_path):
-    a, b, _ = hosts
-    log = tmp_path / "stderr"
-    with log.open("w") as stderr:
-        output = Run(a, "--hosts a,b --verbose", stderr=stderr).finish()
-    assert f"Host b: The agent at {b.address} executes 'start'" in log.read_text()
-    assert "The agent at" not in output
-    assert_clean(*hosts)

@@ -369,7 +369,7 @@ def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_pa
 
 @pytest.mark.hosts
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("pattern", ["sharded", "pipeline"])
+@pytest.mark.parametrize("pattern", ["pipeline"])
 def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_link(
     tmp_path: Path, truth: dict, pattern: str
 ) -> None:

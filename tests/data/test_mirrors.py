@@ -92,8 +92,11 @@ def read_all(reader):
     return {name: list(records[name]) for name in records} if isinstance(records, dict) else records.tolist()
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
-@pytest.mark.parametrize("kind", KINDS)
+# A missing and an unreadable copy both fail to open, before any code of the format runs.
+@pytest.mark.parametrize(
+    ("kind", "damage"),
+    [("npy", make_unreadable), *((kind, damage) for kind in KINDS for damage in (Path.unlink, truncate, flip))],
+)
 def test_damage_before_or_after_the_scan_changes_no_record(tmp_path, kind, damage):
     shards = mirrored(tmp_path, kind, "bc")
     alone = Shards(shards.paths, format=shards.format, buffer_mb=shards.buffer_bytes / MB)

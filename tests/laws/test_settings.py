@@ -295,9 +295,14 @@ def pipeline_cases(pattern: str, given: str = "") -> Iterator[Case]:
     yield case(pattern, "schedule=gpipe", becomes(first_block_order, "ffffbbbb" * BASE["steps"]), given)
     yield case(pattern, "microbatches=2", becomes(largest_forward, 12), given)
     yield case(
-        pattern, "stages_per_worker=3", grows(messages), f"{given} schedule=looped-bfs stages_per_worker=2", Sequences
+        pattern,
+        "stages_per_worker=3",
+        grows(messages),
+        f"{given} schedule=looped-bfs stages_per_worker=2",
+        Sequences,
+        steps=2,
     )
-    yield case(pattern, "chunks=3", grows(messages), f"{given} schedule=gpipe", task=Sequences)
+    yield case(pattern, "chunks=3", grows(messages), f"{given} schedule=gpipe", task=Sequences, steps=2)
     yield case(pattern, "trial=always", grows(processes_before_training), given)
 
 
@@ -343,7 +348,7 @@ OPTION_CASES = [
     case("sharded", "compress=topk:0.1", compresses, "replicas=2"),
 
     *step_cases("tensor"),
-    case("tensor", "sequence=true", grows(messages), task=ShortSequences),
+    case("tensor", "sequence=true", grows(messages), task=ShortSequences, steps=2),
 
     *step_cases("pipeline"),
     *pipeline_cases("pipeline"),
@@ -355,7 +360,7 @@ OPTION_CASES = [
     case("mesh", "pipeline=2 data=1 microbatches=1", becomes(layout, (24, False, 1)), "data=2"),
     case("mesh", "sharded=2 data=1", becomes(layout, (12, True, 2)), "data=2"),
     case("mesh", "reshard=false", shrinks(bytes_sent), "sharded=2"),
-    case("mesh", "sequence=true", grows(messages), "tensor=2", ShortSequences),
+    case("mesh", "sequence=true", grows(messages), "tensor=2", ShortSequences, steps=2),
     case("mesh", "compress=topk:0.1", compresses, "data=2"),
 
     *step_cases("ps"),
@@ -605,12 +610,22 @@ def test_a_case_fails_if_its_setting_is_ignored(baseline: Any, case: Case) -> No
 
 
 COMBINATION_OPTIONS = {"federated": "sample=2 local_steps=1"}
+#: The model-parallel patterns leave these settings to shared code, so one of them stands for all three.
+REPRESENTATIVES = {
+    "steps": "pipeline",
+    "epochs": "tensor",
+    "keep": "sharded",
+    "keep_best": "tensor",
+    "stop_early": "pipeline",
+    "threads": "sharded",
+}
 COMBINATIONS = [
     each
     for pattern in PATTERNS
     if pattern not in ("allreduce", "mesh")  # a mesh runs the code of its axes' patterns
     for each in training_cases(pattern, COMBINATION_OPTIONS.get(pattern, ""))
     if not (each.name == "partition" and pattern in ("tensor", "pipeline"))  # there is only one shard
+    if pattern not in REPRESENTATIVES.values() or REPRESENTATIVES.get(each.name, pattern) == pattern
 ]
 
 

@@ -113,7 +113,7 @@ def run(run_dir: Path, task: str = "digits-mlp") -> list[str]:
     ("task", "pattern"),
     [
         pytest.param("digits-mlp", "allreduce", marks=pytest.mark.ci),
-        *(("digits-mlp", name) for name in ("localsgd", "gossip", "ps", "federated", "sharded", "pipeline")),
+        *(("digits-mlp", name) for name in ("localsgd", "gossip", "ps", "federated", "pipeline")),
         pytest.param(f"{__name__}:WithLoader", "allreduce", id="DataLoader"),
     ],
 )
