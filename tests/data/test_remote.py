@@ -31,7 +31,7 @@ def upload(s3, root):
             s3.put(str(path.relative_to(root)), path.read_bytes())
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_every_format_equals_local_files(s3, tmp_path, monkeypatch):
     monkeypatch.setattr(remote, "BLOCK", 700)
     for kind in KINDS:

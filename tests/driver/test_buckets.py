@@ -72,7 +72,6 @@ def braked(s3, tmp_path, options):
     return f"run {TASK} -t brake={tmp_path}/brake {settings} {options}".split()
 
 
-@pytest.mark.ci
 def test_a_run_that_is_killed_during_an_upload_continues_on_an_empty_machine(s3, tmp_path):
     options = "--pattern sharded --workers 2 --steps 100"
     command = braked(s3, tmp_path, options)

@@ -254,7 +254,7 @@ class Table(Regression):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("kind", [pytest.param("transform", marks=pytest.mark.ci), "format", "padded"])
+@pytest.mark.parametrize("kind", ["transform", "format", "padded"])
 def test_hugging_face_datasets_work_as_they_are(tmp_path, kind):
     found = train(tmp_path, Table(kind), loaders=2)
     assert not warnings_of(tmp_path / "run")

@@ -65,6 +65,7 @@ def folder(tmp_path_factory):
     return path
 
 
+@pytest.mark.soak
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("pattern", "faults"),
@@ -74,7 +75,6 @@ def folder(tmp_path_factory):
             weft.Pipeline(schedule="1f1b", microbatches=2),
             [kill(rank=1, step=2)],
             id="pipeline with a restart",
-            marks=pytest.mark.soak,
         ),
     ],
 )

@@ -194,14 +194,13 @@ weft.run(Slow(), workers=2, steps=120, batch=25, dtype="float64", link=sys.argv[
 """
 
 
-@pytest.mark.ci
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("limited", "link"),
     [
-        pytest.param("python", "shm", marks=pytest.mark.full),
+        ("python", "shm"),
         pytest.param("kernel", "shm", marks=needs_seccomp),
-        pytest.param("kernel", "gloo", marks=[needs_seccomp, pytest.mark.full]),
+        pytest.param("kernel", "gloo", marks=needs_seccomp),
     ],
 )
 def test_a_run_recovers_from_a_killed_worker_without_the_optional_calls(tmp_path, limited, link):

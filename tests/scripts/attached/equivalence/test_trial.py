@@ -119,7 +119,6 @@ def test_the_examples_pass(tmp_path, name):
 SAVES = "open('log.txt', 'a').write('step\\n') if run.is_main else None; torch.save(1, 'model.pt')"
 
 
-@pytest.mark.ci
 def test_a_difference_exits_with_3_and_changes_no_file(tmp_path):
     (tmp_path / "train.py").write_text(source(loss="model(x).sum() if run.step else model(x).mean()", after=SAVES))
     (tmp_path / "model.pt").write_text("last week's model")
