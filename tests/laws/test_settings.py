@@ -21,7 +21,7 @@ import pytest
 import torch
 from tests.clusters import test_agents_edge_cases, test_hosts_faults, test_torchrun
 from tests.driver.supervision import test_replays
-from tests.laws import test_loaders
+from tests.laws import test_continuing, test_loaders
 from tests.report import test_exporters
 from tests.support.command_line import weft_command
 from tests.support.joining import events_of
@@ -59,6 +59,7 @@ NOT_SETTINGS = {
     "pattern_options",
     "measured",
     "skipped_steps",
+    "pinned_options",
     "grain_bytes",
     "gathers_bf16",
     "keys_examples",
@@ -507,6 +508,7 @@ REJECTED = [
 
 #: Settings that need several hosts, a client or bad data. Their tests cannot pass if they are ignored.
 TESTED_ELSEWHERE = {
+    "init_from": test_continuing.test_every_pattern_starts_from_another_run_and_adopts_changes,
     "skip_bad_steps": test_replays.test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop,
     "loaders": test_loaders.test_two_workers_with_loaders_equal_a_plain_loop,
     "hosts": test_hosts_faults.test_a_run_survives_the_loss_of_a_host_and_its_disk,

@@ -178,7 +178,7 @@ def test_scikit_learn_with_moved_files_or_not_installed(
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: moved)
     assert all(torch.equal(a, b) for a, b in zip(read(), expected, strict=True))
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(TaskError, match=r'pip install "weft\[tasks\]"'):
+    with pytest.raises(TaskError, match="pip install scikit-learn"):
         task().data()
 
 
