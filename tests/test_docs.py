@@ -43,16 +43,17 @@ ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 #: Commands that this file leaves out: the set-up and this very suite (.ci/run), benchmarks, and joining from a second host (tests/laws/test_gossip_peers.py).
-ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
+ELSEWHERE = ("make ", "git ", "python3 -m venv ", "pip install ", ". ", "python bench/", "weft join ")
 #: Commands that need Flower's environment. tests/test_flower.py runs the example.
 ELSEWHERE += ("flower-", "flwr ", "python examples/flower/")
 #: Commands that need a cluster, like those with --hosts. tests/clusters/ starts such runs on virtual hosts.
 ELSEWHERE += ("docker ", "kubectl ", "sed ", "sbatch ", "weft key '~/")
 ELSEWHERE += ("python examples/image_folder.py",)  # the workplace below has a smaller sample
 ELSEWHERE += ("weft doctor",)  # tests/tools/doctor/ runs it
+#: Commands with these arguments are only parsed. tests/clusters/, tests/report/ and tests/tools/tuning/ provide their servers and clients.
+NEEDS_A_PEER = re.compile(r" --hosts | --watch\b|postgresql(\+\w+)?://")
 #: Commands that are only parsed, because they also run with more arguments: here, or in tests/scripts/ddp/.
 REPEATED = {
-    "weft compare digits",
     "weft probe codelm -t size=small --workers 2",
     "weft launch --workers 2 examples/unmodified/with_ddp.py --epochs 2",
 }
@@ -70,6 +71,8 @@ class Block(NamedTuple):
 def blocks() -> Iterator[Block]:
     for page in PAGES:
         if page.name == "pretrained.md":  # test_pretrained.py runs its blocks, with a model that needs no download
+            continue
+        if page.name == "tutorial.md":  # test_tutorial.py runs it
             continue
         if page.name == "sites.md":  # its commands depend on each other, so they run as one script
             continue
@@ -122,7 +125,7 @@ def commands() -> list[Any]:
     found: dict[str, str] = {}
     for block in blocks():
         for command in commands_in(block.text) if block.kind == "console" else ():
-            if not command.startswith(ELSEWHERE) and " --hosts " not in command and command not in REPEATED:
+            if not command.startswith(ELSEWHERE) and not NEEDS_A_PEER.search(command) and command not in REPEATED:
                 found.setdefault(command, block.page)
     return [
         pytest.param(page, command, marks=marks_of(page, not runs_in_threads(page, command)), id=command[:70])
@@ -177,14 +180,22 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         job = {"cluster": "inprocess", "workers": 2, "steps": 4, "save_every": 2, "restarts": 0}
         with pytest.raises(weft.MemberFailed):
             weft.run("digits-mlp", **job, run_dir=place / "unfinished", faults=[raise_error(rank=1, step=4)])
-        weft.run("digits-mlp", **job, run_dir=place / "RUN")
+        weft.run("digits-mlp", **job, run_dir=place / "finished")
         yield place
+
+
+def copy_run(source: Path, destination: Path) -> None:
+    """Give a command its own copy of a run, because earlier commands may have extended or pruned theirs."""
+    shutil.rmtree(destination, ignore_errors=True)
+    shutil.copytree(source, destination)
 
 
 @pytest.mark.usefixtures("default_split")
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_command(workplace: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
+    for folder in ("RUN", "runs/a", "runs/b"):
+        copy_run(workplace / "finished", workplace / folder)
     if "--" in args:  # a comparison or study of a script
         command = command.replace(" -- ", " --steps 3 --rounds 1 -- " if verb == "compare" else " --trials 2 -- ")
     if program != "weft" or verb == "launch" or "--" in args:
@@ -216,9 +227,10 @@ def test_command(workplace: Path, page: str, command: str) -> None:
             args = [*shortened(args), "--trials", "2", "--parallel", "1"]
     if verb == "export":
         args = [*[{"300": "2"}.get(arg, arg) for arg in args], "--force"]
-    if verb == "resume":
-        shutil.rmtree(workplace / args[0], ignore_errors=True)
-        shutil.copytree(workplace / "unfinished", workplace / args[0])
+    if verb == "resume" and "--steps" in args:  # extends the finished run
+        args[args.index("--steps") + 1] = "6"
+    elif verb == "resume":
+        copy_run(workplace / "unfinished", workplace / args[0])
     if verb in CLUSTER_COMMANDS and "--cluster" not in args:
         args += ["--cluster", "inprocess" if runs_in_threads(page, command) else "local"]
     done = weft_command(verb, *map(str, args))
@@ -290,7 +302,7 @@ def python_blocks() -> list[Any]:
     elsewhere = ("add_a_pattern.md", "attach.md", "scripts.md", "streams.md")
     found = [b for b in blocks() if b.kind == "python" and b.page not in elsewhere]
     return [
-        pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|tune)\(", block.text))))
+        pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|compare|tune)\(", block.text))))
         for block in found
     ]
 
@@ -303,7 +315,7 @@ def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
     if "MyTask" in block.text:
         import safetensors.torch
 
-        weft.export(workplace / "RUN", output=workplace / "digits.safetensors", force=True)
+        weft.export(workplace / "finished", output=workplace / "digits.safetensors", force=True)
         names |= {"MyTask": DigitsMLP, "safetensors": safetensors}
     exec(compile(tree, block.page, "exec"), names | {"__name__": "__main__"})
     if methods:
@@ -369,6 +381,25 @@ def test_a_pattern_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_the_page_of_options_is_current() -> None:
     make_options = runpy.run_path(str(ROOT / "docs" / "make_options.py"))
     assert (ROOT / "docs" / "options.md").read_text() == make_options["page"](), "python docs/make_options.py"
+
+
+def test_the_api_reference_lists_every_public_name() -> None:
+    listed = re.findall(r"^::: weft\.(\w+)$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
+    assert set(weft.__all__) - set(listed) == {"__version__"}
+
+
+def test_no_page_installs_weft_from_pypi() -> None:
+    assert [page.name for page in PAGES if re.search(r"pip install\s+['\"]?weft\b", page.read_text())] == []
+
+
+@pytest.mark.full
+def test_troubleshooting_quotes_real_messages() -> None:
+    source = "".join(path.read_text() for path in (ROOT / "src" / "weft").rglob("*.py"))
+    source = re.sub(r'"\n +f?"', "", source)  # join strings that continue on the next line
+    quotes = re.findall(r"```text\n(.*?)```", (ROOT / "docs" / "troubleshooting.md").read_text(), re.DOTALL)
+    assert quotes
+    fragments = re.split(r"\.\.\.|\n", "".join(quotes))
+    assert [fragment for fragment in fragments if fragment.strip() not in source] == []
 
 
 def anchors(page: Path) -> set[str]:
