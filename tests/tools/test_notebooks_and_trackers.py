@@ -83,16 +83,13 @@ def test_a_paused_trial_continues_its_tracker_run():
 
 
 def test_a_study_remembers_its_trackers():
-    weft.tune("train.py", {"lr": (0.01, 0.1)}, metric=METRIC, trials=1, study="search")
+    study = weft.tune("train.py", {"lr": (0.01, 0.1)}, metric=METRIC, trials=1, study="search", track="tensorboard")
+    assert float(read_tensorboard(study.run_dir(study.best)).settings["task_options.lr"]) == study.best.params["lr"]
+    weft_command("tune", "--study", "search", check=True)
+    assert weft.tune(study="search", show=True).definition.track == "tensorboard"
     journal = Path("search/study.journal")
-    assert '"track":"",' in journal.read_text()
-    journal.write_text(journal.read_text().replace('"track":"",', ""))  # as earlier versions wrote it
-    weft.tune(study="search", track="tensorboard")
-    weft_command("tune", "--study", "search", "--trials", "2", check=True)
-    study = weft.tune(study="search", track="none")
-    assert not study.definition.track
-    (logged,) = Path("search").glob("*/tensorboard")
-    assert float(read_tensorboard(logged.parent).settings["task_options.lr"]) == study.trials[1].params["lr"]
+    journal.write_text(journal.read_text().replace('"track":"tensorboard",', ""))  # as earlier versions wrote it
+    assert not weft.tune(study="search", show=True).definition.track
 
 
 @pytest.mark.parametrize("job", [["digits-mlp"], ["train.py", "--metric", METRIC, "--", "--hf-token", "abcdefgh"]])
