@@ -33,7 +33,8 @@ def site_path(path: Path) -> Path:
 def as_markdown(path: Path) -> str:
     """Return a Markdown file's text, or a page that shows a source file or lists a folder."""
     if path.suffix == ".md":
-        return path.read_text("utf-8")
+        header = "" if path.parent in (ROOT, DOCS) else UNSEARCHED
+        return header + path.read_text("utf-8")
     if path.is_dir():
         names = sorted(child.name for child in path.glob("[!.]*") if child.is_file())
         body = "\n".join(f"- [`{name}`]({path.name}/{name})" for name in names)

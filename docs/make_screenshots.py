@@ -1,0 +1,62 @@
+"""Generator of comparison.png and tuning.png, which show parts of two HTML reports.
+
+It needs Chromium. The comparison shows timings, so run it on an idle machine.
+
+Usage: python -m docs.make_screenshots [comparison] [tuning]
+"""
+
+from __future__ import annotations
+
+import base64
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.browser import browser
+
+WIDTH = 1200
+MARGIN = 8
+
+
+class Picture(NamedTuple):
+    command: str  # ends with the option that names its folder
+    page: str
+    first_element: str  # a CSS selector
+    last_element: str
+
+
+PICTURES = {
+    # The commands are those of `make demo` and of tuning.md.
+    "comparison": Picture(
+        "compare digits --workers 2 --rounds 1 --max-slowdown 3 --no-checks --run-dir",
+        page="comparison.html",
+        first_element=".race",
+        last_element="#table table",
+    ),
+    "tuning": Picture(
+        "tune digits --space lr=1e-4..1:log --space momentum=0..0.99 --trials 24 --study",
+        page="study.html",
+        first_element="h1",
+        last_element="section:nth-of-type(2)",
+    ),
+}
+
+
+def draw(picture: Picture) -> bytes:
+    """Run the picture's command, and return its part of the report as a PNG."""
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run([sys.executable, "-m", "weft", *picture.command.split(), "result"], cwd=folder, check=True)
+        with browser(Path(folder, "profile")) as tab:
+            tab.open(Path(folder, "result", picture.page), WIDTH)
+            top = tab.value(f"document.querySelector({picture.first_element!r}).getBoundingClientRect().top")
+            bottom = tab.value(f"document.querySelector({picture.last_element!r}).getBoundingClientRect().bottom")
+            clip = {"x": 0, "y": top - MARGIN, "width": WIDTH, "height": bottom - top + 2 * MARGIN, "scale": 1}
+            shot = tab.ask("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
+    return base64.b64decode(shot["data"])
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or PICTURES:
+        Path(__file__).with_name(f"{name}.png").write_bytes(draw(PICTURES[name]))
