@@ -1,10 +1,12 @@
 """Extended runs, changed hyperparameters and --init-from, compared with a plain PyTorch loop."""
 
+import copy
 import json
 import shutil
 import subprocess
 from dataclasses import dataclass
 
+import numpy as np
 import pytest
 import torch
 from tests.support.command_line import weft_command
@@ -17,6 +19,7 @@ from weft.errors import CheckpointError, ConfigError, Incompatible, RunFolderErr
 from weft.finished_run.difference import final_parameters
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, raise_error
+from weft.utils.run_origin import Launch
 
 JOB = {"cluster": "inprocess", "dtype": "float64", "batch": 16}
 SCHEDULES = {
@@ -58,10 +61,10 @@ class FullBatch(weft.Task):
 
 def reference(*phases):
     """Train through phases of (task, first step, total steps). One that starts after step 0 keeps the momentum."""
-    model = FullBatch().model().double()
+    model = phases[0][0].model().double()
     batch = torch.stack(FullBatch().data()[0])
     state = None
-    for task, first, total in phases:
+    for task, first, total in copy.deepcopy(phases):
         optimizer = task.optimizer(list(model.parameters()))
         schedule = task.schedule(optimizer, total)
         if first:
@@ -154,6 +157,157 @@ def test_a_reduced_learning_rate_stays_until_the_user_changes_it(tmp_path):
     weft.resume(tmp_path, task=FullBatch(scheduler="plateau", lr=0.2), steps=12)
     phases = [(FullBatch(lr=0.005, decay=0.1), 4, 6), (FullBatch(lr=0.2), 6, 10), (FullBatch(lr=0.02), 10, 12)]
     assert distance(final_parameters(tmp_path), reference((FullBatch(), 0, 4), *phases)) < EQUAL
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Shares its parameter groups with the optimizer inside, as Lookahead does."""
+
+    def __init__(self, inner):
+        super().__init__(inner.param_groups, inner.defaults)
+        self.inner = inner
+
+    def step(self):
+        self.inner.state = self.state
+        self.inner.step()
+
+
+class Wrapped(FullBatch):
+    def optimizer(self, params):
+        return Wrapper(super().optimizer(params))
+
+
+class KeepsScheduler(FullBatch):
+    def schedule(self, optimizer, total_steps):
+        self.cosine = lr_scheduler.CosineAnnealingLR(optimizer, total_steps - 2)
+        return lr_scheduler.SequentialLR(optimizer, [lr_scheduler.LinearLR(optimizer), self.cosine], [2])
+
+
+class TensorRates(FullBatch):
+    def optimizer(self, params):
+        first, *others = params
+        groups = [{"params": [first], "lr": 0.01}, {"params": others}]
+        return torch.optim.Adam(groups, lr=torch.tensor([self.lr], dtype=torch.float64))
+
+
+@dataclass
+class Annealed(FullBatch):
+    scale: float = 1.0
+
+    def loss(self, model, batch):
+        if model.training:
+            self.scale *= 0.9
+        return self.scale * super().loss(model, batch)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (Wrapped(scheduler="cosine"), Wrapped(scheduler="cosine")),
+        (KeepsScheduler(), KeepsScheduler()),
+        (TensorRates(), TensorRates(lr=0.1)),
+        (Annealed(), Annealed(scale=2.0)),
+    ],
+    ids=["wrapped-optimizer", "scheduler-attribute", "tensor-rates", "annealed-option"],
+)
+def test_saved_state_does_not_override_a_change(tmp_path, before, after):
+    weft.run(before, **JOB, steps=4, run_dir=tmp_path)
+    weft.resume(tmp_path, task=after, steps=8)
+    assert distance(final_parameters(tmp_path), reference((before, 0, 4), (after, 4, 8))) < EQUAL
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{"compress": "topk:0.5"}, {"combine": "median"}], ids=["topk", "median"])
+def test_momentum_moves_between_the_exchange_and_the_optimizer(tmp_path, options):
+    # The model is too small to be compressed, and the median of equal gradients is their mean.
+    class Repeated(FullBatch):
+        def loss(self, model, batch):
+            return super().loss(model, torch.stack(self.data()[0]))
+
+    phases = [(Repeated(), 0, 2), (Repeated(decay=0.1), 2, 4), (Repeated(momentum=0.5), 4, 6)]
+    weft.run(Repeated(), "allreduce", **JOB, pattern_options=options, workers=3, steps=2, run_dir=tmp_path)
+    for number, (task, _, total) in enumerate(phases[1:], start=2):
+        weft.resume(tmp_path, task=task, steps=total)
+        assert distance(final_parameters(tmp_path), reference(*phases[:number])) < EQUAL
+
+
+@pytest.mark.full
+def test_a_new_plateau_scheduler_does_not_inherit_a_decayed_rate(tmp_path):
+    weft.run(FullBatch(scheduler="cosine"), **JOB, steps=4, eval_every=4, run_dir=tmp_path)
+    weft.resume(tmp_path, task=FullBatch(scheduler="plateau"), steps=8)
+    expected = reference((FullBatch(scheduler="cosine"), 0, 4), (FullBatch(), 4, 8))
+    assert distance(final_parameters(tmp_path), expected) < EQUAL
+
+
+@pytest.mark.full
+def test_a_scheduler_is_compared_at_the_length_of_the_run(tmp_path):
+    def task_with_warmup(fraction):
+        class WithWarmup(FullBatch):
+            def schedule(self, optimizer, total_steps):
+                return lr_scheduler.LinearLR(optimizer, total_iters=int(fraction * total_steps))
+
+        return WithWarmup()
+
+    before = task_with_warmup(0.05)
+    after = task_with_warmup(0.059)  # the same for 100 steps
+    with pytest.raises(weft.MemberFailed):
+        weft.run(before, **JOB, steps=200, save_every=4, run_dir=tmp_path, faults=[raise_error(rank=0, step=7)])
+    weft.resume(tmp_path, task=after, save_every=0)
+    assert "LinearLR is rebuilt for 200 steps" in notes_of(tmp_path)
+
+
+@pytest.mark.full
+def test_a_requeued_job_runs_its_next_stage(tmp_path, monkeypatch):
+    def resume(requeued, task, steps):
+        launch = Launch(batch_job="7", requeued=requeued)
+        monkeypatch.setattr("weft.driver.api.this_launch", lambda agents: launch)
+        return weft.resume(tmp_path, task=task, steps=steps)
+
+    weft.run(FullBatch(), **JOB, steps=2, run_dir=tmp_path)
+    resume(0, FullBatch(), 4)
+    assert resume(1, FullBatch(), 4).steps == 4
+    assert resume(1, FullBatch(lr=0.2), 6).steps == 6
+    assert distance(final_parameters(tmp_path), reference((FullBatch(), 0, 4), (FullBatch(lr=0.2), 4, 6))) < EQUAL
+
+
+@pytest.mark.full
+def test_unusual_options_are_recorded(tmp_path):
+    class AttributeDict(dict):
+        __getattr__ = dict.__getitem__
+
+    class YamlFloat(float):
+        pass
+
+    class Unusual(FullBatch):
+        def __init__(self, config, rows, optimizer="sgd", tokenizer=None, **kwargs):
+            super().__init__(**kwargs)
+            self.config = config
+            self.rows = rows
+
+        @property
+        def tokenizer(self):
+            raise RuntimeError("Call data() first.")
+
+    config = AttributeDict(dropout=YamlFloat(0.5), layers=np.int64(2), dtype=np.dtype("float32"))
+    weft.run(Unusual(config, np.ones((50, 50)).tolist(), lr=0.1), **JOB, steps=1, run_dir=tmp_path)
+    own = {"config": {"dropout": 0.5, "layers": 2, "dtype": "float32"}, "rows": "<list>"}
+    assert RunFolder(tmp_path).origin().record.task_options == own | vars(FullBatch(lr=0.1))
+
+
+@pytest.mark.full
+def test_changes_that_need_other_optimizer_state_are_rejected(tmp_path):
+    @dataclass
+    class Several(FullBatch):
+        second: str = "SGD"
+
+        def optimizer(self, params):
+            first, *others = params
+            return [torch.optim.RMSprop([first], momentum=self.momentum), getattr(torch.optim, self.second)(others)]
+
+    weft.run(Several(momentum=0), **JOB, steps=1, run_dir=tmp_path)
+    for task in (Several(momentum=0.9), Several(momentum=0, second="Adam")):
+        with pytest.raises(Incompatible, match="--init-from"):
+            weft.resume(tmp_path, task=task, steps=2)
 
 
 SOURCE = """
@@ -249,6 +403,12 @@ def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
         def optimizer(self, params):
             return torch.optim.Adam(params)
 
+    class Frozen(FullBatch):
+        def model(self):
+            model = super().model()
+            model[0].requires_grad_(False)
+            return model
+
     run = tmp_path / "run"
     weft.run(FullBatch(), **JOB, steps=4, run_dir=run, checkpoint_copy=tmp_path / "copy")
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.json")}
@@ -259,6 +419,7 @@ def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
         (ConfigError, "task instance", {"steps": 8, "task_options": {"lr": 1}}),
         (CheckpointError, "different model", {"steps": 8, "task": FullBatch(width=4)}),
         (Incompatible, "SGD -> Adam", {"steps": 8, "task": WithAdam()}),
+        (Incompatible, "trained tensors 4 -> 2", {"steps": 8, "task": Frozen()}),
     ]:
         with pytest.raises(error, match=text):
             weft.resume(run, **{"task": FullBatch()} | arguments)

@@ -550,7 +550,7 @@ class Wider(Split):
 
 MODEL_MISMATCH = (
     r"for a different model: more\.bias \(only in the task's model\), more\.weight \(only in the task's model\), layers\.1\.weight has "
-    r"shape \(5, 8\) in the checkpoint and \(10, 8\) in the task's model, layers\.1\.bias .*, layers\.2\.weight .* and 2 more\. Resume"
+    r"shape \(5, 8\) in the checkpoint and \(10, 8\) in the task's model, layers\.1\.bias .*, layers\.2\.weight .* and 2 more\. Use"
 )
 
 

@@ -265,8 +265,8 @@ def resume(
     place = cluster_to_resume_on(saved, cluster, hosts)
     launch = this_launch(place.agents)
     result = finished_result(folder, launch)
-    if result is not None:
-        return result
+    if result is not None and steps in (None, saved.steps) and epochs in (None, saved.epochs):
+        return result  # with another length, this is the job's next command and not a repeated one
     check_extension(folder, settings, has_pattern_options=bool(pattern_options) or isinstance(pattern, Pattern))
     if task is None and not saved.task.target:
         raise RunFolderError(

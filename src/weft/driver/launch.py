@@ -153,6 +153,7 @@ def resume_with(
         by = msgspec.structs.replace(launch, agents=session.agents)
         known = msgspec.structs.replace(origin, resumed_by=by)
         is_restart = origin.resumed_by is not None and by.is_restart_of(origin.resumed_by, finished=True)
+        is_restart &= folder.result() is None  # otherwise this is the job's next command
         local = working_folder(folder.location) if urls_of(folder.location, config) else folder
         with connected(local, config):
             return continue_run(config, local, session, observer, interrupts, known, environment, notes, is_restart)
@@ -246,6 +247,8 @@ def train(
     changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
     if changed:
         notes = [*notes, f"The run continues with code that has changed since it last started: {', '.join(changed)}"]
+        if is_restart:
+            notes.append("A restarted job keeps its hyperparameters. To apply edited ones, use `weft resume`.")
     origin = msgspec.structs.replace(origin, sources=digests)
     with exported(config, folder, observer) as observers, contextlib.ExitStack() as stack:
         if config.copy_folder:

@@ -36,6 +36,7 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     model: dict[str, tuple[int, ...]]
     sampler: dict[str, Any] | None = None
     lr: float | None = None  # of the first parameter group
+    trained_tensors: int = 0  # in all parameter groups
     revision: int = 0  # the number of ``Origin.revisions`` that it includes
 
 

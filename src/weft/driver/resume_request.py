@@ -59,9 +59,9 @@ def resumed_config(
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options)
-    changed = {**settings, **tracking(config, settings), **stored_settings(settings)}
+    changed: dict[str, Any] = {**settings, **tracking(config, settings), **stored_settings(settings)}
     if "steps" in changed or "epochs" in changed:  # either replaces the other
-        changed = {"steps": None, "epochs": None} | changed
+        changed = {"steps": None, "epochs": None, **changed}
     elif registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None:
         changed |= {"steps": None, "epochs": None}
     if (

@@ -17,12 +17,25 @@ from weft.patterns import registry
 from weft.patterns.facts import Facts
 from weft.storage.run_folder import RunFolder
 from weft.utils.run_origin import Origin
-from weft.utils.run_record import SCHEDULER, RunRecord
+from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
 
 #: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
-COMMON_HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "dampening", "nesterov", "betas", "eps", "alpha")
+COMMON_HYPERPARAMETERS = (
+    "lr",
+    "weight_decay",
+    "momentum",
+    "dampening",
+    "nesterov",
+    "betas",
+    "eps",
+    "alpha",
+    "max_lr",
+    "min_lr",
+)
 #: Hyperparameters that need other optimizer state.
 STRUCTURAL_HYPERPARAMETERS = ("amsgrad", "centered")
+#: Schedulers that may call a function, which is not in their state.
+OPAQUE_SCHEDULERS = ("LambdaLR", "MultiplicativeLR", "SequentialLR", "ChainedScheduler")
 
 
 @dataclass
@@ -63,6 +76,9 @@ def review_changes(
     new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
     if found is None:
         return Changes(new)
+    trained = sum(param.trainable for param in facts.params)
+    if facts.optimizer.has_all_params and found.trained_tensors not in (0, trained):
+        raise changed_optimizer_error(f"trained tensors {found.trained_tensors} -> {trained}")
     origin = folder.origin()
     old = origin.record
     previous = folder.config()
@@ -86,12 +102,14 @@ def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool
         options = differences(old.task_options, new.task_options)
         hyperparameters = differences(old.optimizer, new.optimizer)
         check_same_optimizer(old, new, hyperparameters)
-        changes.hyperparameters += hyperparameters
+        changes.hyperparameters += [*hyperparameters, *(OPTION + name for name in options)]
         for title, changed in (("task options", options), ("optimizer settings", hyperparameters)):
             if changed:
                 changes.notes.append(f"Changed {title}: {', '.join(changed.values())}.")
         if old.scheduler != new.scheduler:
             changes.hyperparameters.append(SCHEDULER)
+        if old.scheduler.split()[:1] != new.scheduler.split()[:1]:  # the old one may have decayed the rate to 0
+            changes.hyperparameters.append("lr")
     elif has_options:
         changes.hyperparameters += COMMON_HYPERPARAMETERS
         changes.notes.append("The new task options apply. This run has no record to compare them with.")
@@ -100,8 +118,8 @@ def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool
     if old.steps != new.steps:
         changes.notes.append(f"The run now ends at step {new.steps:,} instead of {old.steps:,}.")
 
-    # Any change may affect a step-based scheduler. The function of a LambdaLR, for example, is not in its state.
-    is_edited = old.code.source_hash not in ("", new.code.source_hash) and new.scheduler.startswith("LambdaLR")
+    # Any change may affect a step-based scheduler.
+    is_edited = old.code.source_hash not in ("", new.code.source_hash) and new.scheduler.startswith(OPAQUE_SCHEDULERS)
     if new.scheduler and not facts.schedule_metric and (changes.notes or is_edited):
         changes.hyperparameters.append(SCHEDULER)
 
@@ -125,13 +143,19 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str
 
 def check_same_optimizer(old: RunRecord, new: RunRecord, changed: Mapping[str, str]) -> None:
     names = [name for name in STRUCTURAL_HYPERPARAMETERS if name in changed]
+    if "momentum" in changed and "RMSprop" in new.optimizer["name"] and not old.optimizer.get("momentum"):
+        names = ["momentum"]  # unlike SGD, it creates the buffer only in its first step
     if "name" in changed and old.optimizer.keys() != new.optimizer.keys():
         names = ["name"]
     if names:
-        raise Incompatible(
-            f"The task's optimizer has changed ({changed[names[0]]}), so it cannot use the saved optimizer state. "
-            "Undo the change, or start a new run from these weights with `weft run TASK --init-from RUN`."
-        )
+        raise changed_optimizer_error(changed[names[0]])
+
+
+def changed_optimizer_error(change: str) -> Incompatible:
+    return Incompatible(
+        f"The task's optimizer has changed ({change}), so it cannot use the saved optimizer state. "
+        "Undo the change, or start a new run from these weights with `weft run TASK --init-from RUN`."
+    )
 
 
 def schedule_notes(adopted: set[str], record: RunRecord, facts: Facts, found: NewestCheckpoint) -> list[str]:

@@ -62,7 +62,10 @@ def task_options(task: Task, ref: TaskRef, pinned: Mapping[str, Any]) -> dict[st
     """Return all options of a new task. An instance has those that it stores in attributes of the same names."""
     cls = type(task)
     if ref.pickled:
-        return {name: getattr(task, name) for name in signature(cls).parameters if hasattr(task, name)}
+        # Base classes may get arguments through **kwargs. Properties are not read, because they may load data.
+        names = {name for base in cls.__mro__ for name in signature(base.__init__).parameters}  # type: ignore[misc]
+        attributes = {name: getattr(task, name, None) for name in getattr(cls, "__slots__", ())} | vars(task)
+        return {name: value for name, value in attributes.items() if name in names}
     return defaults_of(cls) | convert(cls, _given_options(cls, ref, pinned), f"task {ref.name!r}")
 
 

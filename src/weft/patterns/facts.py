@@ -167,6 +167,7 @@ class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
     why_no_momentum: str = ""
     #: The update after which the learning rate is at most half of its peak. None if it never is.
     lr_drop_step: int | None = None
+    has_all_params: bool = False  # it holds every trainable parameter
     resumed_lr: float | None = None  # the task's learning rate at the step from which the run resumes
 
 

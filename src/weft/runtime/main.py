@@ -138,8 +138,10 @@ def find_checkpoint(handle: ProcessHandle) -> None:
         pattern = saving_pattern(found.path, found.meta)
         report: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
         report["model"] = shapes_of(found)
-        for group in found.parts[COMMON_PART].get("optimizer", {}).get("param_groups", [])[:1]:
-            report["lr"] = plain_value(checkpoint.materialize(group.get("lr")))
+        groups = found.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
+        if groups:
+            report["lr"] = plain_value(checkpoint.materialize(groups[0].get("lr")))
+            report["trained_tensors"] = sum(len(group["params"]) for group in groups)
         report |= {
             "sampler": found.meta.get("sampler"),
             "world": found.world,

@@ -16,10 +16,11 @@ from weft.config import COMMON_PART, part_of
 from weft.errors import CheckpointError, PeerLost
 from weft.job.spec import SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
-from weft.patterns.aspects import INNER
+from weft.patterns.aspects import HELD_BACK, INNER
 from weft.patterns.base import Pattern, dropped_state
 from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
+from weft.patterns.training.compressed_buffers import STATE
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
@@ -67,6 +68,13 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         manifest = load(only=())
         saved = saving_pattern(manifest.path, manifest.meta)
         lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, workers)]
+        changed = frozenset(name for names in job.revisions[manifest.meta.get("revision", 0) :] for name in names)
+
+        # New hyperparameters may move the momentum from the exchange into the optimizer, or back.
+        if changed and pattern.resolver.needs_momentum and saved.resolver.needs_momentum and job.facts:
+            held = load(only=(COMMON_PART,), lazy=checkpoint.LARGE_STATE).parts[COMMON_PART]["exchange"].get(STATE)
+            if held and bool(held["momentum"]) != bool(job.facts.optimizer.momentum):
+                lost.append(HELD_BACK)
 
         # Read the other workers' own state only if it has to be merged or divided.
         own = pattern.recovery.writer_for(rank)
@@ -78,7 +86,6 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         parts = drop_extra_state(found.parts, lost) if lost else found.parts
         if is_lazy and not pattern.capabilities.splits_model:
             parts = checkpoint.materialize(parts)
-    changed = frozenset(name for names in job.revisions[found.meta.get("revision", 0) :] for name in names)
     return Resume(found.step, found.world, parts, found.meta, changed)
 
 

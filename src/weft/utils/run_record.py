@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import json
 import subprocess
 from argparse import Namespace
 from collections.abc import Iterable
 from enum import Enum
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import msgspec
 
 GIT_TIMEOUT_S = 10.0
 SCHEDULER = "scheduler"  # stands for the scheduler in a list of hyperparameters
+OPTION = "task."  # precedes the name of a task option in such a list
 MAX_ITEMS = 100  # a larger container holds data, not settings
 MAX_CHARACTERS = 2000
 
@@ -53,19 +56,22 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 def plain_value(value: Any, depth: int = 4) -> Any:
     """Return a form of a setting that survives JSON unchanged. Data and other objects become their type's name."""
-    if getattr(value, "shape", None) == ():  # a scalar of torch or NumPy
+    if hasattr(type(value), "item") and getattr(value, "shape", None) in ((), (1,)):  # a scalar of torch or NumPy
         value = value.item()
     if dataclasses.is_dataclass(type(value)) or isinstance(value, Namespace):
         value = getattr(value, "__dict__", value)
-    if isinstance(value, str | Path | Enum) or type(value).__name__ in ("dtype", "device"):
+    if isinstance(value, str | Path | Enum) or type(value).__name__.lower().endswith(("dtype", "device")):
         return str(value)[:MAX_CHARACTERS].encode(errors="replace").decode()
     if value is None or isinstance(value, int | float):
-        return value if abs(value or 0) < 2**63 else str(value)  # this includes NaN
+        # JSON removes a subclass, which msgspec would reject. NaN and huge numbers become text.
+        return json.loads(json.dumps(value)) if abs(value or 0) < 2**63 else str(value)
     if depth and isinstance(value, dict | list | tuple) and len(value) <= MAX_ITEMS:
         if isinstance(value, dict):
             return {str(key): plain_value(item, depth - 1) for key, item in value.items()}
-        return [plain_value(item, depth - 1) for item in value]
-    return f"<{getattr(value, '__name__', type(value).__name__)}>"
+        items = [plain_value(item, depth - 1) for item in value]
+        if len(str(items)) <= MAX_CHARACTERS:
+            return items
+    return f"<{value.__name__ if isinstance(value, type | FunctionType) else type(value).__name__}>"
 
 
 def hash_sources(sources: Iterable[bytes]) -> str:

@@ -171,11 +171,11 @@ def collect_facts(
     optimizer = build_optimizer(task, Parameters(params))
     moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
-    schedule = task.schedule(optimizer, 100)
+    total_steps = config.total_steps(data.num_train)
+    schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
     check_schedule(schedule, name)
     record = record_hyperparameters(optimizer, schedule)
     lr = plain_value(optimizer.param_groups[0].get("lr"))
-    total_steps = config.total_steps(data.num_train)
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
     rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
 
@@ -325,6 +325,7 @@ def collect_facts(
             momentum=None if isinstance(momentum, str) else momentum,
             why_no_momentum=momentum if isinstance(momentum, str) else "",
             lr_drop_step=rate_drops_at,
+            has_all_params=sum(len(group["params"]) for group in optimizer.param_groups) == len(params),
             is_random=step.is_random,
         ),
         side_effects=msgspec.structs.replace(

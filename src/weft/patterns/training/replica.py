@@ -48,7 +48,11 @@ from weft.patterns.training.loading.loaders import Loaders
 from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
 from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    options_of,
+)
 from weft.patterns.training.parameters import ParameterWatcher
 from weft.patterns.training.pictures import emit_picture
 from weft.patterns.training.precision import bf16_autocast
@@ -135,7 +139,12 @@ class Replica(WorkerModel):
             state = ctx.resume.parts[COMMON_PART]
             self.load(state, ctx.resume.meta)
             if self.attributes is not None:
+                options = options_of(self.optimizer)
                 self.attributes.load(ctx.resume)
+                if ctx.resume.changed:  # an attribute may refer to a parameter group or to a nested scheduler
+                    for group, adopted in zip(self.optimizer.param_groups, options):
+                        group.update(adopted)
+                    self._load_schedule(state["schedule"])
             restore_host_rng(state, ctx)
         else:
             self._broadcast_model()
@@ -413,6 +422,10 @@ class Replica(WorkerModel):
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
         load_optimizer_state_by_name(self.optimizer, self.params, state)
 
+    def _load_schedule(self, state: Any) -> None:
+        if self.schedule is not None and state is not None:
+            self.schedule.load_state_dict(place_like(state, self.schedule.state_dict(), self.ctx.device))
+
     @cached_property
     def _model_meta(self) -> dict[str, Any]:
         return huggingface_meta(self.model)
@@ -426,8 +439,7 @@ class Replica(WorkerModel):
         check_same_model(state["model"], self.model)
         self._load_model(state["model"])
         self._load_optimizer(state["optimizer"])
-        if self.schedule is not None and state["schedule"] is not None:
-            self.schedule.load_state_dict(place_like(state["schedule"], self.schedule.state_dict(), self.ctx.device))
+        self._load_schedule(state["schedule"])
         load_chain(self.chain, state["chain"])
         self.feed.load_state_dict(meta["sampler"])
         self.feed.load_stream_state(state.get("stream"))

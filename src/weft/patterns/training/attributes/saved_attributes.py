@@ -11,6 +11,7 @@ from weft.patterns.training.attributes.attribute_state import (
     reset_state_warning,
     unsavable_state_warning,
 )
+from weft.utils.run_record import OPTION
 
 ATTRIBUTES = "attributes"  # the checkpoint key
 
@@ -26,7 +27,12 @@ class SavedAttributes:
         own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
         saved = own.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
         self.was_reset = saved is None
-        self.attributes.load(saved or {})
+        saved = dict(saved or {})
+        if "self" in saved:  # an option that training modifies starts again if the user has changed it
+            saved["self"] = [
+                (name, change) for name, change in saved["self"] if f"{OPTION}{name}" not in resume.changed
+            ]
+        self.attributes.load(saved)
 
     def state(self) -> dict[str, Any]:
         state, lost = self.attributes.state()

@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from weft.config import COMMON_PART
 from weft.patterns.context import Resume
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
-from weft.patterns.training.optimizers.optimizer_state import options_of
+from weft.patterns.training.optimizers.optimizer_state import inner_optimizers, options_of
 from weft.utils.run_record import SCHEDULER, RunRecord, plain_value
 
 
@@ -28,7 +28,7 @@ def record_hyperparameters(optimizer: Optimizer, schedule: LRScheduler | None) -
         values = {str(number): plain_value(group.get(key)) for number, group in enumerate(groups)}
         is_uniform = all(value == values["0"] for value in values.values())
         recorded[key] = values["0"] if is_uniform else values
-    recorded["name"] = type(optimizer).__name__
+    recorded["name"] = "+".join(type(each).__name__ for each in (optimizer, *inner_optimizers(optimizer)))
 
     if schedule is None:
         return RunRecord(optimizer=recorded)
