@@ -123,7 +123,8 @@ class TicksPayload(TypedDict):
     #: The first parameter group's learning rate in the last n steps, as (n, rates). A constant rate is listed once, and
     #: an unknown one is None. Only the leading process sends it.
     lr: NotRequired[tuple[int, list[float | None]]]
-    group_lrs: NotRequired[list[float | None]]  # the rates of all groups in step ``last``, if they differ
+    #: The distinct rates in step ``last``, as (first group, rate). Some optimizers have a group for every parameter.
+    group_lrs: NotRequired[list[tuple[int, float | None]]]
     examples: float  # of all ranks
     compute_s: float
     exchange_s: float

@@ -1,5 +1,6 @@
 """`weft ckpt prune`."""
 
+import resource
 import shutil
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 from tests.support.command_line import weft_command
 from tests.support.recorded_runs import make_folder
 
+from weft.finished_run.checkpoint_pruning import prune_run
 from weft.resilience import checkpoint
 
 pytestmark = pytest.mark.full
@@ -64,3 +66,29 @@ def test_rejections(folder, tmp_path):
     assert "Only a local run" in weft_command("ckpt", "prune", folder.path.as_uri()).stderr
     assert "run.save()" in prune(make_folder(tmp_path / "script", [], cluster="script")).stderr
     assert len(list(folder.checkpoints.glob("step-*"))) == 6
+
+
+def test_pruning_needs_no_free_space(folder):
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        prune_run(str(folder.path), 1, False, pytest.fail)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert len(list(folder.checkpoints.glob("step-*"))) == 2
+
+
+def test_a_linked_checkpoint_stays_intact(folder, tmp_path):
+    link = folder.checkpoints / "step-00000001"
+    link.symlink_to(link.rename(tmp_path / "archive"))
+    assert "step-00000002" in prune(folder).stdout
+    assert checkpoint.verify(link) == []
+
+
+def test_a_failed_deletion_is_reported(folder, monkeypatch):
+    warnings = []
+    with monkeypatch.context() as read_only:
+        read_only.setattr(shutil, "rmtree", lambda path, ignore_errors: None)
+        prune_run(str(folder.path), 5, False, warnings.append)
+    (warning,) = warnings
+    assert "step-00000001" in warning

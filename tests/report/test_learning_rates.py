@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.support.recorded_runs import tick as recorded_tick
 from tests.support.script_workers import init_process_group, on_workers
 from torch import nn
 
@@ -106,6 +107,14 @@ def test_rates_keep_their_steps_in_the_log():
     assert merged.values == {"first": 1, "last": 5, "lr": [2, [0.1]]}
     assert list(learning_rates_of(merged)) == [(4, 0.1), (5, 0.1)]
     assert not list(learning_rates_of(merge(merged, Event(kind="ticks", values={"first": 6, "last": 9}))))
+
+
+@pytest.mark.full
+def test_a_group_for_every_parameter_does_not_flood_the_trackers():
+    values = summarize_rates([StepReport(learning_rates=[0.1] * 900 + [0.5] * 2)])
+    rows = Scalars().rows(recorded_tick(1, 0, 1, [1.0], **values))
+    rates = {name: value for row in rows for name, value in row.values.items() if "lr" in name}
+    assert rates == {"train/lr": 0.1, "train/lr_group_0": 0.1, "train/lr_group_900": 0.5}
 
 
 class OnGpu:

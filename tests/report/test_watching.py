@@ -1,6 +1,7 @@
 """`weft report --watch`."""
 
 import contextlib
+import fcntl
 import http.client
 import threading
 import time
@@ -15,6 +16,8 @@ from weft.cli.run_folders import report
 from weft.config import TaskRef
 from weft.events import EventLog
 from weft.report import watching
+from weft.report.html import hide_secrets, render
+from weft.storage.run_folder import LOCK
 
 pytestmark = pytest.mark.full
 
@@ -82,6 +85,7 @@ def test_rejections(server, folder):
         (["--watch", "--port", str(server.server_port)], "Choose another --port"),
         (["--watch", "--out", "page.html"], "writes no file"),
         (["--watch", folder.path.as_uri()], "needs a local run"),
+        (["--output", "."], "Choose another --output"),
         (["--port", "0"], "without --watch"),
     ]:
         assert message in weft_command("report", str(folder.path), *arguments).stderr
@@ -130,3 +134,18 @@ def test_the_page_follows_an_extended_run_and_keeps_the_readers_place(server, fo
         assert "not being updated" not in chromium.value("document.body.innerText")
         server.shutdown()
         wait_until(lambda: "not being updated" in chromium.value("document.body.innerText"))
+
+
+def test_a_poll_does_not_keep_a_resume_from_locking_the_run(folder, monkeypatch):
+    with (folder.path / LOCK).open("a+") as poll:
+        fcntl.flock(poll, fcntl.LOCK_SH)
+        monkeypatch.setattr("weft.storage.run_folder.time", SimpleNamespace(sleep=lambda _: poll.close()))
+        with folder.locked():
+            assert folder.writer()
+
+
+def test_column_names_that_look_like_secrets_do_not_break_the_page(tmp_path):
+    task = TaskRef(name="made", options={"text_key": "document", "target_key": "summary", "chat_key": "content"})
+    folder = make_folder(tmp_path / "run", [*finished_run_events(), event("warning", 1, text="bad summary")], task=task)
+    page = render(folder, nonce="n")
+    assert hide_secrets(page, folder).splitlines() == page.replace("bad summary", "bad ***").splitlines()

@@ -28,6 +28,7 @@ from tests.support.reference import distance, max_abs_difference
 
 import weft
 from weft.comm import tls
+from weft.events import learning_rates_of, read_events
 from weft.finished_run.difference import final_parameters
 from weft.machine.linux import die_with_parent
 from weft.testing.hosts import hosts
@@ -174,6 +175,12 @@ def test_isolated_sites_match_the_simulation(parties, secure):
     result = json.loads((parties.run / "result.json").read_text())
     assert result["loss"] == pytest.approx(simulated.loss, rel=1e-5 if secure else 1e-9)
     assert result["participation"] == dict.fromkeys(SITES, ROUNDS)
+    served_rates, simulated_rates = (
+        [pair for event in read_events(Path(run, "events.jsonl")) for pair in learning_rates_of(event)]
+        for run in (parties.run, simulated.run_dir)
+    )
+    assert len(served_rates) == ROUNDS
+    assert served_rates == simulated_rates
     assert "cannot verify" not in parties.log("server")
     (saved,) = (parties.root / "west" / "models").iterdir()
     assert distance(safetensors.torch.load_file(saved), found) == 0

@@ -44,6 +44,8 @@ def _advice(name: str, value: str, known: dict[str, str]) -> list[str]:
         sentences.append(f"For the pattern option of {', '.join(owners)}, write {prefix}{assignment}.")
     if "-t" in known:
         sentences.append(f"For a task option, write -t {assignment}.")
+    if "--space" in known:
+        sentences.append(f"To search it, write --space {name}=A,B.")
     if "args" in known:
         sentences.append("A script's options go after `--`.")
     if "script" in known:

@@ -31,7 +31,8 @@ def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None
                 f"The script in {run_dir!r} has no checkpoints from run.save(), and Weft cannot verify others. "
                 "Delete those yourself. The ones from --recover are in the run's recovery/ folder."
             )
-        kept = _select(paths, keep, warn)
+        # Deleting the link to a checkpoint on another disk would free nothing, and lose its frozen files.
+        kept = _select(paths, keep, warn) + list(filter(Path.is_symlink, paths))
         old = [path for path in paths if path not in kept] + checkpoint_folder.leftovers(root)
         frozen = checkpoint_folder.unused_frozen(root, ignored=old)
         sizes = {path: size_of(path) for path in old + frozen}
@@ -40,6 +41,8 @@ def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None
                 checkpoint_folder.remove(path)
             for path in frozen:
                 path.unlink()
+            for path in checkpoint_folder.leftovers(root):
+                warn(f"Could not delete {path}, so its space is still in use. Check its permissions.")
     return sizes
 
 

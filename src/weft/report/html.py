@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import functools
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -42,6 +43,8 @@ from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
 
 MAX_LOGGED_FACTS = 6
+#: Group 2 is text for the reader. Markup must not be redacted, because `-t text_key=summary` counts as a secret.
+READABLE = re.compile(r'<(style|script)\b.*?</\1|(>[^<]+|(?:label|alt)="[^"]*)', re.DOTALL)
 OUTCOMES = {
     "finished": "finished",
     "failed": "failed",
@@ -79,9 +82,16 @@ def render_for_upload(folder: RunFolder) -> str:
 def hide_secrets(page: str, *folders: RunFolder) -> str:
     """Hide the runs' secret task options, even inside error messages."""
     options = [folder.config().task.options for folder in folders]
-    for secret in sorted(Redaction(options).secrets, key=len, reverse=True):
-        page = page.replace(escape(secret), HIDDEN)
-    return page
+    secrets = sorted(Redaction(options).secrets, key=len, reverse=True)
+
+    def hide(match: re.Match[str]) -> str:
+        text = match[0]
+        if match[2]:
+            for secret in secrets:
+                text = text.replace(escape(secret), HIDDEN)
+        return text
+
+    return READABLE.sub(hide, page)
 
 
 def render(folder: RunFolder, ended: bool = False, nonce: str = "") -> str:

@@ -43,7 +43,7 @@ def summarize_rates(reports: list[StepReport]) -> dict[str, Any]:
     values: dict[str, Any] = {"lr": [len(rates), rates if len(set(rates)) > 1 else rates[:1]]}
     groups = reports[-1].learning_rates
     if len(set(groups)) > 1:
-        values["group_lrs"] = [float(f"{rate:.6g}") for rate in groups]
+        values["group_lrs"] = [[groups.index(rate), float(f"{rate:.6g}")] for rate in dict.fromkeys(groups)]
     return values
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 def temporary_path(path: Path) -> Path:
     """Return the temporary path at which ``path`` is written before it is renamed."""
-    return path.with_name(f".{path.name}.part")
+    return path.parent / f".{path.name}.part"
 
 
 def write_atomically(path: Path, data: bytes, durable: bool = False) -> None:

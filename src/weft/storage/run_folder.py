@@ -40,6 +40,7 @@ TOKEN = ".claim"  # identifies this folder in its claims on buckets
 TOKEN_LOCK = ".claim-lock"
 #: What a bucket stores besides checkpoints, in the order of upload. The result marks the run as finished.
 STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
+LOCK_ATTEMPTS = 200
 RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER)
 
 
@@ -215,8 +216,11 @@ class RunFolder:
         if self.url:
             _, holder = newest_claim(self.url)
             return holder.pid if time.time() - holder.renewed_at < holder.lease_s else None
+        return self._holder(LOCK)
+
+    def _holder(self, name: str) -> int | None:
         try:
-            with (self.path / LOCK).open() as file:
+            with (self.path / name).open() as file:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
@@ -234,16 +238,21 @@ class RunFolder:
             remedy = remedy_for(error) or "Choose another run folder"
             raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {remedy}.") from error
         with file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+            for _ in range(LOCK_ATTEMPTS):
+                try:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    # ``writer`` holds a shared lock for a moment, as when `weft report --watch` polls.
+                    if self._holder(name) is None:
+                        time.sleep(0.01)
+            else:
                 file.seek(0)
                 raise RunFolderError(
                     f"The run in {str(self.location)!r} is still active (process {file.read().strip()}). Wait for "
                     "it to finish, or stop it first."
-                ) from None
-            file.seek(0)
-            file.truncate()
-            file.write(str(os.getpid()))
-            file.flush()
+                )
+            with contextlib.suppress(OSError):  # `weft ckpt prune` must work on a full disk
+                file.truncate(0)
+                os.write(file.fileno(), str(os.getpid()).encode())
             yield

@@ -55,7 +55,7 @@ def _values(event: Event) -> dict[str, float | None]:
     match event.kind:
         case "ticks":
             seconds = {f"time/{name}/{who}": value for name, value in activity_seconds(event).items()}
-            rates = {f"train/lr_group_{group}": rate for group, rate in enumerate(values.get("group_lrs", ()))}
+            rates = {f"train/lr_group_{group}": rate for group, rate in values.get("group_lrs", ())}
             return {**seconds, **rates, f"bytes_sent/{who}": values.get("bytes_sent", 0.0)}
         case "usage":
             return {f"usage/{name}/{who}": value for name, value in values.items() if name != "pid"}
