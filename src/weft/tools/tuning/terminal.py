@@ -35,7 +35,9 @@ class StudyDisplay(StatusDisplay, SearchWatcher):
         super().on_turn(trials, total, running, warned)
         own = ", ".join(f"trial {number} at {format_share(part)}" for number, part in running.items())
         ended = sum(trial.ended for trial in trials)
-        self.set_status(f"{ended} of {max(total, len(trials))} ended · {own or 'waiting for other launchers'}")
+        total = max(total, len(trials))
+        idle = "finishing" if ended == total else "waiting for other launchers"
+        self.set_status(f"{ended} of {total} ended · {own or idle}")
 
     def on_end(self, trial: Trial) -> None:
         what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
