@@ -111,7 +111,8 @@ class RunArguments(NamedTuple):
         words = [("-t", each) for each in self.task_options]
         words += [(f"--{name.removesuffix('_s')}", str(value)) for name, value in self.settings.items()]
         words += [("-o", each) for each in self.pattern_options]
-        return weft_command("run", self.task, *(word for pair in words for word in pair))
+        task = self.task.replace("__main__:", "YOUR_FILE.py:")  # a notebook's class must be saved first
+        return weft_command("run", task, *(word for pair in words for word in pair))
 
     def config(self, task_class: type | None) -> Config:
         """Build the trial's config. Raise ConfigError if the settings are incompatible.
