@@ -113,8 +113,8 @@ def test_what_is_no_instance_is_refused(given: dict[str, Any]) -> None:
         ("run", ["digits"], {"epoch": 2}, "Did you mean 'epochs'?"),
         ("run", ["digits"], {"batch_size": 2}, "Did you mean 'batch'?"),
         ("resume", ["run"], {"every": 5}, "pattern_options={'every': 5}"),
-        ("resume", ["run"], {"steps": 5}, "'steps' cannot be changed"),
-        ("resume", ["nowhere"], {"lr": 5}, "start a new run"),
+        ("resume", ["run"], {"seed": 5}, "'seed' cannot be changed"),
+        ("resume", ["nowhere"], {"lr": 5}, "task_options={'lr': 5}"),
     ],
 )
 def test_an_unknown_keyword_says_what_to_write(

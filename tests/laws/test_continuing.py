@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler
 
 import weft
 from weft.errors import CheckpointError, ConfigError, Incompatible, RunFolderError
+from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, raise_error
@@ -462,3 +463,17 @@ def test_a_restart_has_the_initial_weights_after_the_parent_is_deleted(tmp_path)
     weft.run(FullBatch(), **job, faults=[kill(rank=1, step=3)], observer=DeleteParent())
     expected = reference((FullBatch(), 0, 2), (FullBatch(), 0, 4))
     assert distance(final_parameters(tmp_path / "run"), expected) < EQUAL
+
+
+@pytest.mark.multiprocess
+def test_the_peak_memory_after_a_resume_includes_the_loaded_state(tmp_path):
+    class Wide(FullBatch):
+        def model(self):
+            model = super().model()
+            model.register_buffer("table", torch.ones(100_000_000, dtype=torch.uint8))
+            return model
+
+    weft.run(Wide(), batch=16, steps=1, save_every=0, run_dir=tmp_path)
+    weft.resume(tmp_path, task=Wide(), steps=2)
+    peaks = [event.values["peak_bytes"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "memory"]
+    assert peaks == pytest.approx([1e8, 1e8], rel=0.25)

@@ -331,7 +331,7 @@ def test_closing_summary_of_a_finished_run() -> None:
         "codelm · allreduce · 2 workers · local · done",
         "validation loss 2.440 accuracy 0.9712",
         "0.87 below unigram entropy 3.31",
-        "300 steps in 41.2 s · 523 examples/s",
+        "300 steps in 41.2 s · 523 examples/s while training",
         "compute 70 % communication 10 % waiting 20 % data 0 %",
         "900 kB total · 1 kB to 2 kB per process per step",
         "1 saved, the last at step 300 (39 MB)",
@@ -373,7 +373,7 @@ def test_the_summary_of_a_resumed_run_tells_its_parts_apart() -> None:
     assert [" ".join(line.split()) for line in lines[begin : begin + 3]] == [
         "whole run 300 steps in 42 s",
         "resumed at step 120; since then:",
-        "throughput 180 steps in 12 s · 523 examples/s",
+        "throughput 180 steps in 12 s · 523 examples/s while training",
     ]
 
 

@@ -71,6 +71,11 @@ class PeakMemory:
         self._before = self._now()
         self.peak_bytes = self.held_bytes = 0  # held_bytes is the usage at the last ``end``
 
+    def include(self, host_bytes: int) -> None:
+        """Count host memory that was allocated before construction. Freeing it would otherwise hide other usage."""
+        if self._device.type != "cuda":
+            self._before -= host_bytes
+
     def begin(self) -> None:
         if self._device.type == "cuda":
             import torch

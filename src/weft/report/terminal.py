@@ -485,7 +485,7 @@ def _speed(result: Mapping[str, Any]) -> Rows:
     """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
-    rows: Rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
+    rows: Rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s while training")]
     if begun:
         whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
         rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]

@@ -340,8 +340,7 @@ def weft_says(*words: str) -> str:
 def test_hosts_are_suggested_only_for_a_command_with_several_workers(command, is_alone, monkeypatch):
     found = comparison(row("allreduce", learning(2)), baseline=row("one process", learning(1)))
     advice = msgspec.structs.replace(found.advice, command=command, use_one_process=is_alone)
-    monkeypatch.setattr(
-        "weft.tools.comparison.api.compare", lambda *_, **__: msgspec.structs.replace(found, advice=advice)
-    )
+    found = msgspec.structs.replace(found, advice=advice, asked_network="1gbit")
+    monkeypatch.setattr("weft.tools.comparison.api.compare", lambda *_, **__: found)
     said = weft_command("compare", "digits", "--network", "1gbit", check=True).stdout
     assert ("Replace --workers with --hosts" in said) != is_alone

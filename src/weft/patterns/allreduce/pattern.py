@@ -339,7 +339,7 @@ class AllReduce(Pattern):
             if getattr(self, option) == "on" and config.workers == 1:
                 result.append(f"{option}=on has no effect with one worker.")
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
+            result.append(f"{frozen} frozen parameter tensor(s) are neither exchanged nor optimized.")
         return result
 
     @property

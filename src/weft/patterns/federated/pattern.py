@@ -246,7 +246,7 @@ class Federated(FederatedOptions):
                 f"the statistics{', and rounds the mean of integer buffers' * bool(self.secure)}."
             )
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s) are neither sent nor trained.")
+            result.append(f"{frozen} frozen parameter tensor(s) are neither sent nor trained.")
         return result
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:

@@ -296,7 +296,7 @@ class LocalSGD(Pattern):
         if any(p.sparse for p in facts.params):
             result.append("Sparse parameters are sent in full in each averaging round, like dense ones.")
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
+            result.append(f"{frozen} frozen parameter tensor(s) are neither exchanged nor optimized.")
         if self.compress != NONE:
             part, senders = self.averaged_part(facts, config.workers)
             result += CompressionPlan(self.compress, part, of_gradients=False).notes(senders)

@@ -12,6 +12,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from weft.config import COMMON_PART, Config
 from weft.data.load_balancing import Balancer
@@ -104,6 +105,9 @@ class Replica(WorkerModel):
         train, test = ctx.data or task.data()
         test = read_validation_stream(test, config.seed)
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
+        if self.memory is not None and ctx.resume is not None:
+            loaded = {leaf for leaf in tree_leaves(ctx.resume.parts) if isinstance(leaf, Tensor)}
+            self.memory.include(sum(tensor.nbytes for tensor in loaded if not tensor.is_sparse))
         seed_everything(key_int(config.seed, "init"))
         self.set_model(self._make_model(), type(task).__name__)
         if ctx.initial_weights is not None and ctx.resume is None:  # before the optimizer, which may copy them
