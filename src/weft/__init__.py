@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from weft.errors import TaskError as TaskError
     from weft.errors import WeftError as WeftError
     from weft.finished_run.model_export import export as export
+    from weft.job.result import history as history
     from weft.patterns.allreduce.pattern import AllReduce as AllReduce
     from weft.patterns.federated.device_simulation import Devices as Devices
     from weft.patterns.federated.options import Personal as Personal
@@ -83,6 +84,7 @@ _HOMES = {
     "chaos": "weft.tools.chaos.api",
     "compare": "weft.tools.comparison.api",
     "export": "weft.finished_run.model_export",
+    "history": "weft.job.result",
     "join": "weft.driver",
     "patch_ddp": "weft.scripts.api",
     "resume": "weft.driver",

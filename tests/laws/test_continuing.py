@@ -347,6 +347,11 @@ def test_resume_applies_an_edited_file_and_task_options(tmp_path, source):
     assert weft_command("resume", str(run), "--steps", "12", "-t", "momentum=0.5").returncode == 0
     expected = reference((FullBatch(), 0, 4), (FullBatch(lr=0.2), 4, 8), (FullBatch(lr=0.2, momentum=0.5), 8, 12))
     assert distance(final_parameters(run), expected) < EQUAL
+    assert [row["step"] for row in weft.history(run)] == list(range(1, 13))
+    for runs in ([str(run)], [str(run)] * 2):
+        weft_command("report", *runs, "--output", str(tmp_path / "page.html"), check=True)
+        assert "lr 0.05 -&gt; 0.2" in (tmp_path / "page.html").read_text()
+    assert "use `weft report" in weft_command("compare", *runs).stderr
 
 
 @pytest.mark.full
@@ -410,6 +415,11 @@ def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
             model[0].requires_grad_(False)
             return model
 
+    class MoreData(FullBatch):
+        def data(self):
+            train, validation = super().data()
+            return train * 2, validation
+
     run = tmp_path / "run"
     weft.run(FullBatch(), **JOB, steps=4, run_dir=run, checkpoint_copy=tmp_path / "copy")
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.json")}
@@ -419,6 +429,7 @@ def test_a_rejected_resume_leaves_the_run_finished(tmp_path):
         (ConfigError, "already completed 4 steps", {"steps": 2}),
         (ConfigError, "task instance", {"steps": 8, "task_options": {"lr": 1}}),
         (CheckpointError, "different model", {"steps": 8, "task": FullBatch(width=4)}),
+        (Incompatible, "32 examples instead of 16", {"steps": 8, "task": MoreData()}),
         (Incompatible, "SGD -> Adam", {"steps": 8, "task": WithAdam()}),
         (Incompatible, "trained tensors 4 -> 2", {"steps": 8, "task": Frozen()}),
     ]:
@@ -454,7 +465,7 @@ def test_a_restart_has_the_initial_weights_after_the_parent_is_deleted(tmp_path)
             shutil.rmtree(tmp_path / "parent")
 
     weft.run(FullBatch(), **JOB, steps=4, save_every=2, run_dir=tmp_path / "parent")
-    job = JOB | {"steps": 4, "init_from": tmp_path / "parent/checkpoints/step-00000002", "run_dir": tmp_path / "run"}
+    job = JOB | {"steps": 4, "init_from": tmp_path / "parent/checkpoints/step-2", "run_dir": tmp_path / "run"}
     with pytest.raises(CheckpointError, match="different model"):
         weft.run(FullBatch(width=4), **job)
     assert not (tmp_path / "run").exists()

@@ -17,7 +17,8 @@ from weft.config import TaskRef
 from weft.events import EventLog
 from weft.report import watching
 from weft.report.html import hide_secrets, render
-from weft.storage.run_folder import LOCK
+from weft.report.watching import wait_for_start
+from weft.storage.run_folder import LOCK, RunFolder
 
 pytestmark = pytest.mark.full
 
@@ -149,3 +150,14 @@ def test_column_names_that_look_like_secrets_do_not_break_the_page(tmp_path):
     folder = make_folder(tmp_path / "run", [*finished_run_events(), event("warning", 1, text="bad summary")], task=task)
     page = render(folder, nonce="n")
     assert hide_secrets(page, folder).splitlines() == page.replace("bad summary", "bad ***").splitlines()
+
+
+def test_watching_waits_only_while_a_launcher_prepares_the_run(tmp_path, monkeypatch):
+    messages = []
+    wait_for_start(tmp_path, messages.append)
+    assert not messages
+    monkeypatch.setattr("time.sleep", lambda seconds: (tmp_path / "config.json").touch())
+    with RunFolder(tmp_path).locked():
+        wait_for_start(tmp_path, messages.append)
+    assert "preflight" in messages[0]
+    assert RunFolder.holds_run(tmp_path)

@@ -16,6 +16,7 @@ from weft.cli.arguments import (
 from weft.cli.console import echo, print_json
 from weft.errors import ConfigError, reject_urls
 from weft.storage.run_folder import EVENTS, REPORT, RunFolder
+from weft.utils.disk_usage import size_of
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
 
@@ -145,7 +146,7 @@ def report(
     """
     from weft.finished_run.joint_report import render_runs
     from weft.report.html import write_page
-    from weft.report.watching import ReportServer
+    from weft.report.watching import ReportServer, wait_for_start
 
     reject_urls(out=out)
     if watch and out:
@@ -154,6 +155,9 @@ def report(
         raise ConfigError("--watch needs a local run, because each update would download the whole log. Omit --watch.")
     if port is not None and not watch:
         raise ConfigError("--port has no effect without --watch. Add --watch, or omit --port.")
+    if watch:
+        for each in run_dir:
+            wait_for_start(Path(each), partial(echo, flush=True))
     folders = [RunFolder.open(each, EVENTS) for each in run_dir]
     if watch:
         with ReportServer(folders, partial(render_runs, folders), port or 0) as server:
@@ -209,6 +213,9 @@ def ckpt_prune(
     for path, size in sizes.items():
         echo(f"{verb} {path}  {format_bytes(size)}")
     echo(f"{verb} {format_bytes(sum(sizes.values()))} in total" if sizes else "nothing to delete")
+    if not dry_run:
+        remaining = sorted(((size_of(path), path.name) for path in Path(run_dir).iterdir()), reverse=True)
+        echo("largest remaining: " + ", ".join(f"{name} {format_bytes(size)}" for size, name in remaining[:3]))
 
 
 def ckpt_verify(run_dir: RunArgument) -> None:

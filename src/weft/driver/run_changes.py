@@ -76,9 +76,7 @@ def review_changes(
     new = msgspec.structs.replace(facts.record, code=known.code, parent=known.parent, steps=total_steps)
     if found is None:
         return Changes(new)
-    trained = sum(param.trainable for param in facts.params)
-    if facts.optimizer.has_all_params and found.trained_tensors not in (0, trained):
-        raise changed_optimizer_error(f"trained tensors {found.trained_tensors} -> {trained}")
+    check_resumable(found, facts)
     origin = folder.origin()
     old = origin.record
     previous = folder.config()
@@ -139,6 +137,20 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str
         for name in {**old, **new}
         if old.get(name) != new.get(name)
     }
+
+
+def check_resumable(found: NewestCheckpoint, facts: Facts) -> None:
+    """Reject a checkpoint that the workers could not load, while the run is still untouched."""
+    trained = sum(param.trainable for param in facts.params)
+    if facts.optimizer.has_all_params and found.trained_tensors not in (0, trained):
+        raise changed_optimizer_error(f"trained tensors {found.trained_tensors} -> {trained}")
+    position = found.sampler or {}
+    if "segments" in position and facts.train_examples not in (None, position["num_examples"]):  # a stream has none
+        raise Incompatible(
+            f"The training set has {facts.train_examples:,} examples instead of {position['num_examples']:,}, so the "
+            "saved position in the data does not apply. Restore the data, or start a new run from these weights with "
+            "`weft run TASK --init-from RUN`."
+        )
 
 
 def check_same_optimizer(old: RunRecord, new: RunRecord, changed: Mapping[str, str]) -> None:

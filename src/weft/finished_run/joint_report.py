@@ -35,6 +35,15 @@ def render_runs(folders: Sequence[RunFolder], nonce: str = "") -> str:
     results = _rows([{"status": run.status, **dict(run.facts)} for run in runs])
     differing = _differences(runs)
     table = html_table(["setting", *names], differing) if differing else note("All settings are equal.")
+    resumes = [
+        (name, mark.step, mark.text)
+        for name, run in zip(names, runs)
+        for mark in run.history.marks
+        if mark.kind == "resumed"
+    ]
+    if resumes:
+        table += note("These are the latest settings. The table below shows what each resume changed.")
+        table += html_table(["run", "step", "resumed"], resumes)
     page = {
         "title": f"{len(runs)} runs",
         "description": ", ".join(locations),

@@ -99,27 +99,8 @@ class RunResult:
         return trained_model(RunFolder.open(self._location), vars(self).get("_task") if task is None else task, best)
 
     def history(self) -> list[dict[str, float]]:
-        """Read the training losses and evaluations of the whole run from its folder.
-
-        Steps that a restart or resume has repeated appear once. Once the log exceeds 2 MB per worker, it keeps only
-        the last 50 training losses of each minute and the highest one before them.
-
-        Returns:
-            One dict per step, in order, with ``step`` and that step's ``train_loss``, unless the run withholds it.
-            A step with an evaluation also has the validation ``loss`` and the task's metrics.
-
-        Example:
-            pandas.DataFrame(result.history()).plot(x="step", y="train_loss")
-        """
-        from weft.report.history import History
-
-        folder = RunFolder.open(self._location, EVENTS)
-        history = History(read_events(folder.events))
-        rows: dict[int, dict[str, float]] = {}
-        for name, series in {"train_loss": history.loss, **history.evals, **history.logged}.items():
-            for step, value in zip(series.steps, series.values):
-                rows.setdefault(step, {"step": step}).setdefault(name, value)
-        return [rows[step] for step in sorted(rows)]
+        """Return one dict per step, with its training loss and any validation metrics. See ``weft.history``."""
+        return history(self._location)
 
     def report(self, output: str | Path | None = None) -> Path:
         """Write the HTML page of `weft report`.
@@ -171,3 +152,30 @@ class RunResult:
             own["participation"] = values.pop("participation")
         own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
+
+
+def history(run_dir: str | Path) -> list[dict[str, float]]:
+    """Read the training losses and evaluations of a run, which may still be training.
+
+    Steps that a restart or resume has repeated appear once. Once the log exceeds 2 MB per worker, it keeps only
+    the last 50 training losses of each minute and the highest one before them.
+
+    Args:
+        run_dir: The run's folder or URL.
+
+    Returns:
+        One dict per step, in order, with ``step`` and that step's ``train_loss``, unless the run withholds it.
+        A step with an evaluation also has the validation ``loss`` and the task's metrics.
+
+    Example:
+        pandas.DataFrame(weft.history("runs/mine")).plot(x="step", y="train_loss")
+    """
+    from weft.report.history import History
+
+    folder = RunFolder.open(run_dir, EVENTS)
+    curves = History(read_events(folder.events))
+    rows: dict[int, dict[str, float]] = {}
+    for name, series in {"train_loss": curves.loss, **curves.evals, **curves.logged}.items():
+        for step, value in zip(series.steps, series.values):
+            rows.setdefault(step, {"step": step}).setdefault(name, value)
+    return [rows[step] for step in sorted(rows)]

@@ -213,7 +213,7 @@ def describe(event: Event) -> str | None:
             return f"{values['text']}: {values['detail']}"
         case "resumed":
             by = f", saved by {values['pattern']} with {values['world']} workers" if "pattern" in values else ""
-            return f"from {values['path']}{by}"
+            return " · ".join([f"from {values['path']}{by}", *values.get("changes", ())])
         case "restarted":
             return f"attempt {values['attempt']}, from step {values['from_step']}: {values.get('reason', '')}".rstrip(
                 ": "

@@ -194,7 +194,8 @@ class RunPage:
         if late:
             rows.append(("training loss", f"{format_metric(sum(late) / len(late))} ({describe_mean(len(late))})"))
         if self.result.get("examples_per_s"):
-            rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s"))
+            since = " since the resume" if self.result.get("resumed_at") else ""
+            rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s{since}"))
         rows.append(("total sent", format_bytes(h.total.bytes_sent)))
         if peak := max((m.peak("peak_rss_bytes") for m in self.members.values()), default=0.0):
             rows.append(("peak memory", f"{format_bytes(peak)} per process"))

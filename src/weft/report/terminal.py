@@ -557,12 +557,14 @@ def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
     """Return the command to suggest after a run.
 
     This is `weft resume` for an unfinished run, `weft export` if a best checkpoint was kept, and `weft report`
-    otherwise.
+    otherwise. An export is not suggested for adapters, because its default format includes the frozen weights.
     """
     run = result["run_dir"] if is_url(result["run_dir"]) else Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)
-    return weft_command("export", run, "--best") if result.get("best_step") else weft_command("report", run)
+    if result.get("best_step") and plan.num_trainable == plan.num_parameters:
+        return weft_command("export", run, "--best")
+    return weft_command("report", run)
 
 
 # ------------------------------------------------------------------------------------------------------------ errors

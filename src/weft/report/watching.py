@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from weft.errors import AddressInUse, WeftError
 from weft.report.html import hide_secrets
@@ -19,6 +20,18 @@ HOST = "127.0.0.1"
 #: Another name means that a website has pointed its own at this address. The port differs behind an ssh tunnel.
 LOCAL_HOST = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
 CPU_SHARE = 0.05  # of one core, so the page of a long run is rendered less often
+
+
+def wait_for_start(path: Path, say: Callable[[str], None]) -> None:
+    """Wait while a launcher prepares a run in ``path``. Its own timeouts limit that, and its lock ends with it."""
+
+    def is_starting() -> bool:
+        return RunFolder(path).writer() is not None and not RunFolder.holds_run(path)
+
+    if is_starting():
+        say(f"Waiting for the preflight of {path}")
+    while is_starting():
+        time.sleep(0.2)
 
 
 class ReportServer(ThreadingHTTPServer):

@@ -134,7 +134,7 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
         if not (direction := criterion.direction or explicit.get(metric) or goals[metric]):
             raise ConfigError(
                 f"{flag} needs to know whether higher or lower is better for {metric!r}. Use {metric}:max or "
-                f"{metric}:min, or declare the direction in the task with metric_goals = {{{metric!r}: 'max'}}."
+                f"{metric}:min, or declare the direction in the task's metric_goals."
             )
         return replace(criterion, direction=direction)
 

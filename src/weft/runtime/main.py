@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,6 @@ from weft.patterns.training.devices import joiner_device, worker_device
 from weft.patterns.training.task_device import explaining_device_errors
 from weft.report.redaction import Redaction
 from weft.resilience import checkpoint
-from weft.resilience.checkpoint_folder import NAME
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.signaled_faults import install_fault_handlers
 from weft.resilience.task_faults import inject_task_faults
@@ -154,7 +154,7 @@ def find_parent(handle: ProcessHandle) -> None:
     """Report the checkpoint that ``--init-from`` names, and why newer ones of its run were skipped."""
     location = handle.spec.payload["location"]
     run, _, name = location.rpartition(f"/{CHECKPOINTS}/")
-    step = NAME.fullmatch(name)
+    step = re.fullmatch(r"step-(\d+)(-\d+)?", name)
     folder = RunFolder.open(run if step else location)
     check_model_complete(folder)
     found, skipped = pick_checkpoint(folder, int(step[1]) if step else None)

@@ -36,6 +36,7 @@ class ListedRun:
     total_steps: int | None = None
     metric: str = ""
     best: float | None = None
+    loss: float | None = None  # the lowest validation loss, by which runs with different metrics can be compared
     started_at: float | None = None
     error: str = ""
 
@@ -72,6 +73,7 @@ def _read_run(path: Path) -> ListedRun:
         run.started_at = history.started_at
         run.step = (folder.result() or {}).get("steps", history.step)
         run.metric, run.best = _best_metric(history, events)
+        run.loss = min(filter(math.isfinite, history.evals.get("loss", StepSeries()).values), default=None)
         run.status = OUTCOMES[history.outcome(writer)]
     except Exception as error:  # payloads are not validated, so damage can raise anything
         run.error = str(error)
@@ -113,6 +115,8 @@ def format_runs(runs: Sequence[ListedRun]) -> str:
     for run in runs:
         steps = "/".join(str(count) for count in (run.step, run.total_steps) if count is not None)
         best = "" if run.best is None else f"{run.metric} {format_metric(run.best)}"
+        if run.metric != "loss" and run.loss is not None:
+            best += f", loss {format_metric(run.loss)}"
         started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started_at)) if run.started_at else ""
         rows.append((run.run_dir, run.status, run.task, run.pattern, steps, best, format_bytes(run.bytes), started))
     widths = [max(map(len, column)) for column in zip(*rows)]

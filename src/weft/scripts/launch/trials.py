@@ -24,6 +24,7 @@ from weft.scripts.metrics import direction_of
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import ScriptSpec
 from weft.storage.run_folder import RunFolder
+from weft.utils.shell_commands import weft_command
 
 OUTPUTS = "outputs"  # the folder in a trial's run folder that holds the script's own files
 MAX_EVALUATIONS = 40  # a metric that is logged more often is averaged, because it is usually a noisy training loss
@@ -34,6 +35,9 @@ def is_script(task: object, args: Sequence[str] | None) -> bool:
     """Return True if the user has passed a script, and False if it is a task."""
     if isinstance(args, str):
         raise ConfigError(f"args={args!r} is invalid. Use a list of strings, as in {args.split()!r}.")
+    if args and isinstance(task, str) and RunFolder.holds_run(Path(task)):
+        command = weft_command("report", task, *args)
+        raise ConfigError(f"{task!r} is a run, not a task or a script. To compare existing runs, use `{command}`.")
     if args is not None and not (isinstance(task, str) and task.endswith(".py")):
         raise ConfigError(
             f"The arguments after -- are for a script, but {task!r} is not a Python file. Set a task's options with -t."
