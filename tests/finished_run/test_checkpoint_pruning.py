@@ -50,7 +50,7 @@ def test_the_newest_intact_and_the_best_checkpoints_remain(folder, keep, damaged
     preview = prune(folder, "--keep", str(keep), "--dry-run")
     assert set(folder.path.rglob("*")) == before
     done = prune(folder, "--keep", str(keep))
-    assert done.stdout == preview.stdout.replace("would delete", "deleted")
+    assert done.stdout.startswith(preview.stdout.replace("would delete", "deleted") + "largest remaining: ")
     assert done.stderr.count("is damaged") == len(set(damaged) & set(steps))
     assert sorted(path.name for path in root.iterdir()) == ["frozen", *(f"step-{step:08d}" for step in steps)]
     assert sorted(path.stem[-1] for path in (root / "frozen").iterdir()) == list(frozen)

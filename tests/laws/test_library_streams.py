@@ -68,7 +68,7 @@ class Trial:
         assert epochs[0] != epochs[1]
 
 
-@pytest.mark.parametrize("kind", ["shuffled", "ordered", "webdataset"])
+@pytest.mark.parametrize("kind", [pytest.param("shuffled", marks=pytest.mark.ci), "ordered", "webdataset"])
 def test_divided_stream_yields_each_example_once_and_resumes_exactly(tmp_path, kind):
     plain = Trial(tmp_path / "plain", kind)
     expected = plain.run(**DIVIDED, loaders=0)

@@ -604,7 +604,7 @@ REPEATED_BY_MESH = {"reshard", "sequence"} | {each.name for each in (*step_cases
 DISTINCT_CASES = [each for each in OPTION_CASES if each.pattern != "mesh" or each.name not in REPEATED_BY_MESH]
 
 
-@pytest.mark.full
+@pytest.mark.soak  # this checks the cases themselves, so run it after adding one
 @pytest.mark.parametrize("case", list(parameter_sets(DISTINCT_CASES + SETTING_CASES)))
 def test_a_case_fails_if_its_setting_is_ignored(baseline: Any, case: Case) -> None:
     with pytest.raises(AssertionError, match="lacks its effect"):
