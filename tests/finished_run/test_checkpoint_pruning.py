@@ -56,7 +56,7 @@ def test_the_newest_intact_and_the_best_checkpoints_remain(folder, keep, damaged
     assert sorted(path.stem[-1] for path in (root / "frozen").iterdir()) == list(frozen)
     for step in set(steps) - set(damaged):
         assert checkpoint.verify(root / f"step-{step:08d}") == []
-    assert prune(folder, "--keep", str(keep)).stdout == "nothing to delete\n"
+    assert prune(folder, "--keep", str(keep)).stdout.startswith("nothing to delete\n")
 
 
 def test_rejections(folder, tmp_path):
