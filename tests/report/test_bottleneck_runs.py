@@ -72,7 +72,7 @@ CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
 @pytest.mark.parametrize("name", rest_full(["latency", "slow worker", "bandwidth", "slow loader"], keep=2))
 def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     task, faults, said = CASES[name]
-    result = weft.run(task, workers=3, link="tcp", save_every=0, faults=faults, run_dir=tmp_path / "run")
+    result = weft.run(task, workers=3, link="tcp", save_every=0, loaders=0, faults=faults, run_dir=tmp_path / "run")
     assert re.match(said, result.bottleneck), result.bottleneck
     assert json.loads((tmp_path / "run" / "result.json").read_text())["bottleneck"] == result.bottleneck
 

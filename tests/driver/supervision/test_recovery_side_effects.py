@@ -51,14 +51,17 @@ class DiesAfterASnapshot(Slow):
         return model
 
     def loss(self, model, batch):
-        if self.is_saved and len(batch[0]) == 13 and Path(self.marker).exists():
-            Path(self.marker).unlink()
+        if self.is_saved and Path(f"{self.marker}-{os.getpid()}").exists():
             os.kill(os.getpid(), signal.SIGKILL)
         return super().loss(model, batch)
 
 
 def test_the_losses_before_a_snapshot_survive_the_leader(tmp_path):
-    watch = AtSteps({1: lambda _: (tmp_path / "marker").touch()})
+    def mark_rank_0(_):
+        pid = next(event.values["pid"] for event in watch.events if event.kind == "started" and event.member == 0)
+        (tmp_path / f"marker-{pid}").touch()
+
+    watch = AtSteps({1: mark_rank_0})
     weft.run(DiesAfterASnapshot(str(tmp_path / "marker")), **JOB, run_dir=tmp_path / "run", observer=watch)
     assert watch.values("restarted")[0]["from_step"] > 0
     assert {step for event in watch.events if event.member == 0 for step, _ in losses_of(event)} == set(range(1, 121))

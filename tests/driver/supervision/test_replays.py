@@ -6,6 +6,7 @@ import itertools
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,7 +18,9 @@ from tests.support.training import EQUAL, table_row
 import weft
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
+from weft.driver.supervision.replays import Replays
 from weft.errors import Incompatible
+from weft.events import Event
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
 
@@ -149,6 +152,15 @@ def test_patterns_that_cannot_skip_still_replay(tmp_path: Path, pattern: Any, wh
     weft.run(Faulty(), pattern, run_dir=tmp_path / "twin", **SETTINGS)
     assert "Step 4 was finite in its replay" in seen.text
     assert max_abs_difference(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "twin")) == 0
+
+
+@pytest.mark.parametrize(("saved_step", "warns"), [(3, False), (4, True), (6, True)])
+def test_a_bad_step_that_was_saved_before_the_restart_counts_as_replayed(saved_step, warns):
+    log = Mock()
+    replays = Replays(log, Mock(host_names=[]), Mock(skipped_steps=[], restarts=None))
+    replays.on_event(Event(kind="bad_step", role="worker", values={"step": 4, "ranks": [1]}))
+    assert replays.reason_to_restart(Mock(), saved_step)
+    assert ("hardware fault on worker 1" in str(log.emit.call_args)) == warns
 
 
 class Forgetful(Regression):

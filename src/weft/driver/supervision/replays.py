@@ -91,6 +91,8 @@ class Replays:
         if not self.suspects.pop(step, ""):
             self.suspects[step] = self.workers
             self.counts[saved_step] += 1
+            if saved_step >= step:  # under ps, another worker may have repeated the batch already
+                self._confirm(step)
             return f"replaying step {step}, which was non-finite"
         text = f"Step {step} was non-finite in its replay too."
         if len(self.skipped) >= config.skip_bad_steps:
