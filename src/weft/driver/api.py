@@ -224,7 +224,7 @@ def resume(
     """Resume a run from its latest intact checkpoint. This is the Python equivalent of ``weft resume``.
 
     With unchanged settings, training continues bit for bit. The length, the task's hyperparameters, the worker count
-    and the pattern may change, and the plan then says what follows from that. Settings left at None keep their saved
+    and the pattern may change, and the plan lists the effects of each change. Settings left at None keep their saved
     values. See ``weft.run`` for those not described here.
 
     Args:

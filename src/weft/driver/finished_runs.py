@@ -13,7 +13,7 @@ from weft.storage.run_folder import RESULT, RunFolder
 
 
 def check_extension(folder: RunFolder, settings: Mapping[str, Any], has_pattern_options: bool) -> None:
-    """Reject a resume that cannot train further, as far as its ``settings`` show that without a preflight."""
+    """Raise RunFolderError if the run cannot be extended with ``settings``. This check needs no preflight."""
     config = folder.config()
     result = folder.result()
     has_length = "steps" in settings or "epochs" in settings

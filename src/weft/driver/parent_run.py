@@ -36,7 +36,7 @@ def find_parent(location: str, session: Session, observer: Observer) -> ParentCh
 
 @contextlib.contextmanager
 def retained(parent: ParentCheckpoint | None, folder: RunFolder) -> Iterator[str]:
-    """Yield the place from which workers read ``parent``, or "" without one.
+    """Yield the path or URL from which workers read ``parent``, or "" without one.
 
     A run that is still training deletes its old checkpoints, so local files are linked or copied into ``folder``.
     """

@@ -60,10 +60,9 @@ def resumed_config(
         pattern_options = registry.build(config.pattern, config.pattern_options).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options)
     changed: dict[str, Any] = {**settings, **tracking(config, settings), **stored_settings(settings)}
-    if "steps" in changed or "epochs" in changed:  # either replaces the other
+    has_rounds = registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None
+    if has_rounds or "steps" in changed or "epochs" in changed:  # a new length replaces the saved one, in any unit
         changed = {"steps": None, "epochs": None, **changed}
-    elif registry.build(config.pattern, config.pattern_options).workload.fixed_updates is not None:
-        changed |= {"steps": None, "epochs": None}
     if (
         config.balance == "auto"
         and not registry.PATTERNS[config.pattern].capabilities.supports_balancing

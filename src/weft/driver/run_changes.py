@@ -16,7 +16,7 @@ from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.facts import Facts
 from weft.storage.run_folder import RunFolder
-from weft.utils.run_origin import Origin
+from weft.utils.run_origin import Origin, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
 
 #: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
@@ -40,11 +40,11 @@ OPAQUE_SCHEDULERS = ("LambdaLR", "MultiplicativeLR", "SequentialLR", "ChainedSch
 
 @dataclass
 class Changes:
-    """What differs when a run starts or resumes.
+    """The differences between a run's stored record and its current task.
 
     Attributes:
-        record: The run's record from now on.
-        hyperparameters: Those that workers take from the task instead of the checkpoint, including ``SCHEDULER``.
+        record: The updated record.
+        hyperparameters: The names of the values that override the checkpoint's, including ``SCHEDULER``.
         notes: A description for the plan.
     """
 
@@ -88,7 +88,7 @@ def review_changes(
         changes = Changes(msgspec.structs.replace(old, code=new.code))
     else:
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
-    adopted = {name for names in changes.applied_to(origin).revisions[found.revision :] for name in names}
+    adopted = changed_since(changes.applied_to(origin).revisions, found.revision)
     changes.notes += schedule_notes(adopted, new, facts, found)
     return changes
 
@@ -170,7 +170,7 @@ def changed_optimizer_error(change: str) -> Incompatible:
     )
 
 
-def schedule_notes(adopted: set[str], record: RunRecord, facts: Facts, found: NewestCheckpoint) -> list[str]:
+def schedule_notes(adopted: frozenset[str], record: RunRecord, facts: Facts, found: NewestCheckpoint) -> list[str]:
     """Describe what happens to the learning rate of the first parameter group."""
     is_adopted = "lr" in adopted or SCHEDULER in adopted
     if facts.schedule_metric:

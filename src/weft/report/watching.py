@@ -17,13 +17,13 @@ from weft.report.html import hide_secrets
 from weft.storage.run_folder import RunFolder
 
 HOST = "127.0.0.1"
-#: Another name means that a website has pointed its own at this address. The port differs behind an ssh tunnel.
+#: Other host names are rejected to prevent DNS rebinding. The port differs behind an ssh tunnel.
 LOCAL_HOST = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
 CPU_SHARE = 0.05  # of one core, so the page of a long run is rendered less often
 
 
 def wait_for_start(path: Path, say: Callable[[str], None]) -> None:
-    """Wait while a launcher prepares a run in ``path``. Its own timeouts limit that, and its lock ends with it."""
+    """Wait until the run in ``path`` has passed its preflight, or its launcher has exited."""
 
     def is_starting() -> bool:
         return RunFolder(path).writer() is not None and not RunFolder.holds_run(path)

@@ -26,6 +26,7 @@ from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files
 from weft.storage.bucket import BucketPath, Location
 from weft.storage.stores import Store
+from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
 
 
@@ -68,7 +69,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         manifest = load(only=())
         saved = saving_pattern(manifest.path, manifest.meta)
         lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, workers)]
-        changed = frozenset(name for names in job.revisions[manifest.meta.get("revision", 0) :] for name in names)
+        changed = changed_since(job.revisions, manifest.meta.get("revision", 0))
 
         # New hyperparameters may move the momentum from the exchange into the optimizer, or back.
         if changed and pattern.resolver.needs_momentum and saved.resolver.needs_momentum and job.facts:

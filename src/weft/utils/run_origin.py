@@ -118,3 +118,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     sources: dict[str, str] = {}
     record: RunRecord = RunRecord()
     revisions: list[list[str]] = []
+
+
+def changed_since(revisions: list[list[str]], revision: int) -> frozenset[str]:
+    """Return the names of the hyperparameters that changed after a checkpoint was saved at ``revision``."""
+    return frozenset(name for names in revisions[revision:] for name in names)

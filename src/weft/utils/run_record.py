@@ -33,7 +33,7 @@ class CodeVersion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run trains, as of its start or of the latest `weft resume`.
+    """A run's hyperparameters and code version, as of its start or the latest `weft resume`.
 
     Attributes:
         task_options: All arguments of the task, including defaults. Secrets are masked.
