@@ -40,8 +40,8 @@ LOCAL_ONLY = {
     ("site", "file"): "URL",
     ("key", "file"): "URL",
     ("export", "output"): "run --output URL",
-    ("report", "out"): "run --out URL",
-    ("trace", "out"): "run --out URL",
+    ("report", "output"): "run --output URL",
+    ("trace", "output"): "run --output URL",
 }
 #: The commands in which a parameter takes a URL, or is rejected by code that another row covers.
 OTHER_PATHS = {

@@ -128,7 +128,7 @@ def runs(
 
 def report(
     run_dir: Annotated[list[str], typer.Argument(help="The folder or URL of each run.")],
-    out: Annotated[
+    output: Annotated[
         Path | None,
         typer.Option(help="The output file. [default: report.html in the run folder, or runs.html for several runs]"),
     ] = None,
@@ -148,8 +148,8 @@ def report(
     from weft.report.html import write_page
     from weft.report.watching import ReportServer, wait_for_start
 
-    reject_urls(out=out)
-    if watch and out:
+    reject_urls(output=output)
+    if watch and output:
         raise ConfigError("--watch serves the report and writes no file. Omit --watch or --output.")
     if watch and any(map(is_url, run_dir)):
         raise ConfigError("--watch needs a local run, because each update would download the whole log. Omit --watch.")
@@ -165,12 +165,14 @@ def report(
             server.serve_forever()
     else:
         default = folders[0].outputs / REPORT if len(folders) == 1 else Path("runs.html")
-        echo(write_page(render_runs(folders), out or default))
+        echo(write_page(render_runs(folders), output or default))
 
 
 def trace(
     run_dir: RunArgument,
-    out: Annotated[Path | None, typer.Option(help="The output file. [default: trace.json in the run folder]")] = None,
+    output: Annotated[
+        Path | None, typer.Option(help="The output file. [default: trace.json in the run folder]")
+    ] = None,
 ) -> None:
     """Write the trace of a run whose launcher was killed.
 
@@ -180,9 +182,9 @@ def trace(
     from weft.report.trace import merge
     from weft.storage.run_folder import SPANS, TRACE
 
-    reject_urls(out=out)
+    reject_urls(output=output)
     folder = RunFolder.open(run_dir, EVENTS, SPANS)
-    echo(merge(folder.path / SPANS, out or folder.outputs / TRACE, read_events(folder.events)))
+    echo(merge(folder.path / SPANS, output or folder.outputs / TRACE, read_events(folder.events)))
 
 
 def ckpt_list(run_dir: RunArgument) -> None:

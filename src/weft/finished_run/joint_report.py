@@ -10,14 +10,12 @@ from markupsafe import Markup
 from msgspec.structs import replace
 
 from weft.config import Config
-from weft.patterns import registry
 from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.html import RunPage, render
 from weft.report.html_elements import PageSection, concat, html_table, note
 from weft.report.page.learning_curves import MAX_DOTS
-from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.report.trackers.settings import settings_of
 from weft.storage.run_folder import RunFolder
@@ -67,14 +65,7 @@ def _differences(runs: Sequence[RunPage]) -> list[list[str]]:
 
 
 def _settings(run: RunPage, config: Config) -> dict[str, Any]:
-    record = run.folder.origin().record
-    if config.pattern in registry.PATTERNS:
-        return settings_of(config, run.plan, record)
-    # A pattern that the user's code registers is unknown here, and so are the defaults of its options.
-    settings = settings_of(replace(config, pattern="allreduce", pattern_options={}), run.plan, record)
-    given = {f"pattern_options.{name}": value for name, value in Redaction(config.pattern_options).settings.items()}
-    others = {name: value for name, value in settings.items() if not name.startswith("pattern")}
-    return {"pattern": config.pattern} | given | others
+    return settings_of(config, run.plan, run.folder.origin().record)
 
 
 def _rows(columns: Sequence[dict[str, Any]]) -> list[list[str]]:

@@ -37,8 +37,13 @@ def trackers_of(config: Config) -> list[str]:
 
 
 def check_trackers(config: Config) -> None:
-    """Raise ConfigError if a tracker is unknown or not installed. Nothing is imported, because that takes seconds."""
-    for name in trackers_of(config):
+    """Raise ConfigError if one of a run's trackers is unknown or not installed."""
+    check_installed(trackers_of(config))
+
+
+def check_installed(trackers: Sequence[str]) -> None:
+    """Raise ConfigError if a tracker is not installed. Nothing is imported, because that takes seconds."""
+    for name in trackers:
         spec = importlib.util.find_spec(name)
         if spec is None or spec.origin is None:  # a log folder such as ./wandb looks like a namespace package
             raise ConfigError(

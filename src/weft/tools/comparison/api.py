@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 from weft.clusters.host_list import parse_env, parse_hosts
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.virtual_hosts import why_not
-from weft.config import COMPARISON_SETTINGS, Config, TaskRef
+from weft.config import COMPARISON_SETTINGS
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Incompatible, Interrupted, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.report.audience import progress_console
 from weft.report.notebook import in_notebook
-from weft.report.trackers import check_trackers, parse_trackers
+from weft.report.trackers import check_installed, parse_trackers
 from weft.scripts.launch.trials import is_script, reject_task_settings
 from weft.settings.run_settings import DEFAULTS
 from weft.tools.comparison.checks import MBIT, add_own_measurements, check_predictions
@@ -122,7 +122,7 @@ def compare(
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     reject_urls(task=task, run_dir=run_dir)
     trackers = parse_trackers(track or "")
-    check_trackers(Config(task=TaskRef(name=""), pattern="", track=",".join(trackers)))
+    check_installed(trackers)
     if rounds < 0:
         raise ConfigError(
             f"rounds={rounds} is invalid. Use the number of runs per pattern (1 or more), or 0 to choose it "

@@ -16,14 +16,14 @@ import msgspec
 import optuna
 
 from weft.clusters.interrupts import Interrupts
-from weft.config import COMPARISON_SETTINGS, Config, TaskRef
+from weft.config import COMPARISON_SETTINGS
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
 from weft.report.audience import progress_console
 from weft.report.notebook import in_notebook
-from weft.report.trackers import check_trackers, parse_trackers
+from weft.report.trackers import check_installed, parse_trackers
 from weft.scripts.launch.trials import is_script
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import Definition, StudyRequest
@@ -162,7 +162,7 @@ def tune(
         is_new = definition is None
         if not show:
             trackers = changes.get("track", definition.track if definition else "")
-            check_trackers(Config(task=TaskRef(name=""), pattern="", track=trackers))
+            check_installed(parse_trackers(trackers))
         if changes.get("seeds", 1) > 1:
             check_takes_seed(definition.request if definition else request, "--seeds")
         if definition is None and of_script:

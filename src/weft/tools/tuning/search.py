@@ -48,6 +48,7 @@ from weft.utils.shell_commands import weft_command
 TURN_S = 0.5
 MAX_KILLS = 3  # a trial that is killed more often than this fails, since it may be running out of memory
 MAX_INITIAL_FAILURES = 6  # the search stops after this many failures if no trial has a result
+SAVING_S = 900.0  # timeout for running trials to save their checkpoints after an error
 SILENCE_S = 900.0  # timeout for other launchers' trials to show activity, while this launcher only waits for them
 
 
@@ -96,8 +97,11 @@ class Search:
         except WeftError:  # the storage may have failed, but the running trials can still save their checkpoints
             for each in self.running.values():
                 each.interrupts.count = 1
-            while interrupts.count < 2 and not all(each.future.done() for each in self.running.values()):
-                time.sleep(0.05)
+            futures = [each.future for each in self.running.values()]
+            deadline = time.monotonic() + SAVING_S
+            while interrupts.count < 2 and time.monotonic() < deadline:
+                if not wait(futures, TURN_S).not_done:
+                    break
             raise
         finally:
             for each in self.running.values():
