@@ -156,6 +156,40 @@ def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):
     assert_same(on, off)
 
 
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("pattern", "failing_ranks", "find_unused"),
+    [
+        ("allreduce compress=int8 overlap=on", (0, 1), False),
+        ("allreduce overlap=off", (1,), False),
+        ("allreduce overlap=off", (1,), True),
+        ("localsgd", (1,), False),
+    ],
+)
+def test_retried_backward_matches_a_run_without_errors(tmp_path, pattern, failing_ranks, find_unused):
+    """The errors occur before and after DDP rebuilds its buckets."""
+
+    def script(failing_steps):
+        init_process_group()
+        rank = torch.distributed.get_rank()
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):
+            ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01, find_unused_parameters=find_unused)
+        for step in range(6):
+            optimizer.zero_grad()
+            x = batch(step).chunk(2)[rank]
+            if rank in failing_ranks and step in failing_steps:
+                retries_after_an_error(model, ddp, x, step)
+            else:
+                ddp(x).square().mean().backward()
+            optimizer.step()
+        return model.state_dict()
+
+    retried = on_workers(lambda: script((0, 2)), tmp_path / "retried", 2, pattern)
+    assert_same(retried, on_workers(lambda: script(()), tmp_path / "plain", 2, pattern))
+
+
 def accumulated(skipping_rank):
     """Accumulate three batches, of which the last one is skipped, and return the gradients."""
     run, model = weft.attach(), make_model()

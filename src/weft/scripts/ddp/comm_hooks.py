@@ -63,6 +63,8 @@ class CommHook:
         self.steps = 0
         self.parameters = {id(p) for p in reduced_parameters(ddp)}
         self._syncs_buffers = ddp.forward_sync_buffers
+        self._needs_reset = False
+        self._keeps_buckets = False
 
         ignored = {n for n, p in ddp.module.named_parameters() if p.requires_grad and id(p) not in self.parameters}
         averaged = ddp.named_module_buffers if self.averages_buffers and self._syncs_buffers else {}
@@ -90,8 +92,29 @@ class CommHook:
     def before_gradients(self) -> None:
         """Called before each forward pass with gradients and each backward pass, of any model."""
 
+    def before_forward(self, ddp: DistributedDataParallel) -> None:
+        """Reset the reducer after a failed backward pass, so that the script can retry.
+
+        A reset makes the reducer rebuild its buckets after the next pass, which is a collective. If it has already
+        rebuilt them, the other workers would not take part, so it is reset after every later pass to prevent that.
+        """
+        if self._needs_reset:
+            ddp.reducer._reset_state()
+            self._needs_reset = False
+            self._keeps_buckets = ddp._has_rebuilt_buckets
+
     def after_backward(self) -> None:
         self.is_due = False
+        self._needs_reset = self._keeps_buckets
+
+    def after_failed_backward(self) -> None:
+        ddp = self.wrapper()
+        if ddp is None or ddp.static_graph:  # a reset would erase the record of which parameters the graph uses
+            return
+        try:
+            ddp.reducer._check_reducer_finalized()
+        except RuntimeError:
+            self._needs_reset = True
 
     def after_step(self) -> None:
         """Called after an optimizer has updated any of the model's parameters."""

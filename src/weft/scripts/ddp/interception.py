@@ -140,6 +140,10 @@ class Interception:
         self.run.in_backward = True
         try:
             backward(*args, **kwargs)
+        except Exception:
+            for hook in self.run.hooks:
+                hook.after_failed_backward()
+            raise
         finally:
             self.run.in_backward = False
         self.run.after_backward()

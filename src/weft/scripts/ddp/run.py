@@ -169,7 +169,9 @@ class DDPRun:
     def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
         self.clock.before_forward(inputs)
         self.before_gradients()
-        if isinstance(hook := self._hook_of(ddp), LocalModel):
+        if (hook := self._hook_of(ddp)) is not None:
+            hook.before_forward(ddp)
+        if isinstance(hook, LocalModel):
             assert self.coordinator is not None
             self.coordinator.before_training(hook)
         elif ddp in self._unmanaged:
