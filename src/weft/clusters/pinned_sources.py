@@ -14,6 +14,7 @@ from pathlib import Path
 from types import CodeType
 
 from weft.config import TaskRef
+from weft.utils.ast_parsing import thread_safe_parsing
 
 INSTALLED = re.compile(r"/(site-packages|dist-packages|lib(64)?/python[\d.]+t?)(/|$)")
 #: The name of a module, except for the large libraries that may be installed from a checkout.
@@ -54,7 +55,9 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
             sources[file] = path.read_bytes()
             if path.name == "__init__.py":  # the modules of a package are often imported by computed names
                 pending.extend(path.parent.glob("*.py"))
-            for node in ast.walk(ast.parse(sources[file])):
+            with thread_safe_parsing():
+                tree = ast.parse(sources[file])
+            for node in ast.walk(tree):
                 match node:
                     case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
                         find(name)

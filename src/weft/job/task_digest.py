@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from weft.clusters.pinned_sources import INSTALLED
 from weft.config import TaskRef
 from weft.tasks import TASKS
+from weft.utils.ast_parsing import thread_safe_parsing
 from weft.utils.run_record import CodeVersion, code_version, hash_sources
 
 if TYPE_CHECKING:
@@ -30,7 +31,8 @@ def code_of(task: Task | str, is_script: bool = False) -> str:
     """
     try:
         if not isinstance(task, str):
-            text = inspect.getsource(type(task))
+            with thread_safe_parsing():
+                text = inspect.getsource(type(task))
         elif is_script:
             text = Path(task).read_text("latin-1")
         elif task not in TASKS and (path := file_of(task)):

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from weft.utils.ast_parsing import thread_safe_parsing
+
 REQUIRED = ("model", "data", "loss", "optimizer")
 SHIPPED = "weft.tasks."
 ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object")  # bases without the required methods
@@ -67,7 +69,8 @@ class _Module:
     """A module that is parsed but not executed."""
 
     def __init__(self, source: str | bytes, file: str) -> None:
-        tree = ast.parse(source, file)
+        with thread_safe_parsing():
+            tree = ast.parse(source, file)
         self.folder = Path(file).resolve().parent if file else None
         self.classes = {each.name: each for each in _classes(tree.body)}
         imported = list(_imported(tree))

@@ -1,0 +1,59 @@
+"""Parallel trials parse their task's source from several threads."""
+
+import gc
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from weft.clusters.pinned_sources import read_sources
+from weft.config import TaskRef
+from weft.job.task_digest import code_of
+from weft.job.task_source import task_names
+from weft.tasks.digits import DigitsMLP
+
+READERS = {
+    "read_sources": lambda path: read_sources(TaskRef("t", f"{path}:T")),
+    "task_names": lambda path: task_names(path.read_text()),
+    "code_of": lambda path: code_of(DigitsMLP()),
+}
+
+
+@pytest.fixture
+def switch_threads_during_gc():
+    """Release the GIL in every collection, as the finalizer of a file or a socket does."""
+
+    def release_gil(phase, info):
+        time.sleep(0.001)
+
+    thresholds = gc.get_threshold()
+    gc.set_threshold(100, 10**6)
+    gc.callbacks.append(release_gil)
+    yield
+    gc.callbacks.remove(release_gil)
+    gc.set_threshold(*thresholds)
+
+
+@pytest.mark.usefixtures("switch_threads_during_gc")
+@pytest.mark.parametrize("read", READERS.values(), ids=READERS)
+def test_source_is_parsed_from_several_threads(read, tmp_path):
+    path = tmp_path / "task.py"
+    path.write_text("import weft\nclass T(weft.Task):\n" + "    x = [[[1, 2], 3], 4]\n" * 50)
+    expected = read(path)
+    assert expected
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(read, [path] * 8)) == [expected] * 8
+    assert gc.isenabled()
+
+
+def test_gc_is_restored_after_a_syntax_error():
+    with pytest.raises(SyntaxError):
+        task_names("class")
+    assert gc.isenabled()
+
+
+def test_disabled_gc_stays_disabled(request):
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    task_names("")
+    assert not gc.isenabled()
