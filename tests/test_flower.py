@@ -117,6 +117,7 @@ def test_the_apps_match_the_simulation(folder, options, caplog):
         "Metrics",
         "Update",
         "Metrics",
+        "Done",
     ]
 
 
