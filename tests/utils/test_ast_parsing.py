@@ -1,6 +1,8 @@
 """Parallel trials parse their task's source from several threads."""
 
 import gc
+import multiprocessing
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +13,7 @@ from weft.config import TaskRef
 from weft.job.task_digest import code_of
 from weft.job.task_source import task_names
 from weft.tasks.digits import DigitsMLP
+from weft.utils.ast_parsing import thread_safe_parsing
 
 READERS = {
     "read_sources": lambda path: read_sources(TaskRef("t", f"{path}:T")),
@@ -57,3 +60,26 @@ def test_disabled_gc_stays_disabled(request):
     request.addfinalizer(gc.enable)
     task_names("")
     assert not gc.isenabled()
+
+
+@pytest.mark.multiprocess
+def test_child_forked_during_parsing_can_parse():
+    is_parsing = threading.Event()
+
+    def parse_slowly():
+        with thread_safe_parsing():
+            is_parsing.set()
+            time.sleep(0.2)
+
+    def parse_in_child():
+        assert gc.isenabled()
+        task_names("")
+
+    child = multiprocessing.get_context("fork").Process(target=parse_in_child)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(parse_slowly)
+        assert is_parsing.wait(60)
+        child.start()
+    child.join(60)
+    child.kill()
+    assert child.exitcode == 0

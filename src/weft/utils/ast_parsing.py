@@ -2,10 +2,13 @@
 
 import contextlib
 import gc
+import os
 import threading
 from collections.abc import Iterator
 
 _LOCK = threading.RLock()
+# A forked child must inherit neither the held lock nor the paused collector.
+os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
 
 
 @contextlib.contextmanager
