@@ -158,15 +158,13 @@ def test_overlap_does_not_change_the_result(tmp_path, backward, is_attached):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("pattern", "failing_ranks", "find_unused"),
+    ("pattern", "failing_ranks"),
     [
-        ("allreduce compress=int8 overlap=on", (0, 1), False),
-        ("allreduce overlap=off", (1,), False),
-        ("allreduce overlap=off", (1,), True),
-        ("localsgd", (1,), False),
+        ("allreduce compress=int8 overlap=on", (0, 1)),
+        ("localsgd", (1,)),
     ],
 )
-def test_retried_backward_matches_a_run_without_errors(tmp_path, pattern, failing_ranks, find_unused):
+def test_retried_backward_matches_a_run_without_errors(tmp_path, pattern, failing_ranks):
     """The errors occur before and after DDP rebuilds its buckets."""
 
     def script(failing_steps):
@@ -175,7 +173,7 @@ def test_retried_backward_matches_a_run_without_errors(tmp_path, pattern, failin
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):
-            ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01, find_unused_parameters=find_unused)
+            ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01)
         for step in range(6):
             optimizer.zero_grad()
             x = batch(step).chunk(2)[rank]

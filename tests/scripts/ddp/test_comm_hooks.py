@@ -26,6 +26,13 @@ CASES = {
         "optimizer": "torch.optim.AdamW(net.parameters(), 0.05)",
     },
     "static graph": {"wrap": "DDP(net, static_graph=True)"},
+    "static graph with two dtypes": {
+        "build": "net.z = nn.Parameter(torch.ones(2) + 1j)",
+        "forward": "self.b(self.a(x).tanh()) + (self.c(x) * self.z).abs()",
+        "wrap": "DDP(net, static_graph=True)",
+        "result": "{name: p.abs() for name, p in net.state_dict().items()}",
+    },
+    "compiled wrapper": {"wrap": "torch.compile(DDP(net), backend='eager')"},
     "bucket views": {"wrap": "DDP(net, gradient_as_bucket_view=True)", "zero": "optimizer.zero_grad(False)"},
     "reentrant checkpoint": {
         "forward": "checkpoint(lambda h: self.b(h) + self.c(x), self.a(x), use_reentrant=True)",
@@ -72,6 +79,7 @@ CASES = {
         "backward": "torch.autograd.backward.__wrapped__(model(batch(step)).square().mean())"
     },
 }
+TIERS = {"unused on some ranks and on all": pytest.mark.smoke, "compiled wrapper": pytest.mark.ci}
 
 
 def both(tmp_path, pattern="allreduce", workers=3, **lines):
@@ -85,7 +93,7 @@ def sent(folder):
     return sum(e.values["bytes_sent"] for e in read_events(folder / "run" / "events.jsonl") if e.kind == "ticks")
 
 
-@pytest.mark.parametrize("case", [pytest.param(name, marks=[pytest.mark.smoke] * ("unused" in name)) for name in CASES])
+@pytest.mark.parametrize("case", [pytest.param(name, marks=TIERS.get(name, ())) for name in CASES])
 def test_every_rank_ends_as_under_torch(tmp_path, case):
     found, expected = both(tmp_path, **CASES[case])
     assert max(distance(*pair) for pair in zip(found, expected)) < 1e-12

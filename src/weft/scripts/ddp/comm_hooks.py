@@ -14,7 +14,7 @@ import msgspec
 import torch
 from torch import Tensor
 from torch._C._distributed_c10d import GradBucket, _register_comm_hook
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.autograd import Variable
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
@@ -24,6 +24,7 @@ from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import dense
 from weft.patterns.update import Dense
+from weft.scripts.ddp.reducer import ReducerState, SoloGroup, replace_reducer
 from weft.scripts.gradient_exchange import average, codec_state, gradient_exchange, restore_codec_state
 from weft.scripts.periodic_exchange import checksum_of_trained
 from weft.scripts.recorder import Recorder
@@ -63,8 +64,9 @@ class CommHook:
         self.steps = 0
         self.parameters = {id(p) for p in reduced_parameters(ddp)}
         self._syncs_buffers = ddp.forward_sync_buffers
-        self._needs_reset = False
-        self._keeps_buckets = False
+        self.reducer = ReducerState()
+        self.solo_group = SoloGroup()
+        self._num_received = 0  # gradients of the current pass
 
         ignored = {n for n, p in ddp.module.named_parameters() if p.requires_grad and id(p) not in self.parameters}
         averaged = ddp.named_module_buffers if self.averages_buffers and self._syncs_buffers else {}
@@ -74,6 +76,14 @@ class CommHook:
         facts = msgspec.structs.replace(facts, params=params, buffers=buffers)
         self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
         self.start(ddp, facts)
+        self._register(ddp)
+
+    def _replace_reducer(self, ddp: DistributedDataParallel) -> None:
+        replace_reducer(ddp, self.parameters)
+        self._register(ddp)
+
+    def _register(self, ddp: DistributedDataParallel) -> None:
+        ddp.reducer._update_process_group(self.solo_group)
         # Unlike the wrapper's method, this keeps the hook out of the wrapper's pickles and logs.
         _register_comm_hook(ddp.reducer, self, type(self).on_bucket)
 
@@ -82,9 +92,18 @@ class CommHook:
         raise NotImplementedError
 
     def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
-        if bucket.is_last():
+        # In the first pass of a static graph, all buckets have index 0, so is_last() does not work.
+        is_first = self._num_received == 0
+        self._num_received += len(bucket.parameters())
+        is_last = self._num_received == len(self.parameters)
+        result = self.reduce(bucket, is_first, is_last)
+        if is_last:
+            self._num_received = 0
             self.is_due = True
             self.on_reduced()
+        return result
+
+    def reduce(self, bucket: GradBucket, is_first: bool, is_last: bool) -> Future[Tensor]:
         result = Future[Tensor]()
         result.set_result(bucket.buffer())
         return result
@@ -92,29 +111,20 @@ class CommHook:
     def before_gradients(self) -> None:
         """Called before each forward pass with gradients and each backward pass, of any model."""
 
-    def before_forward(self, ddp: DistributedDataParallel) -> None:
-        """Reset the reducer after a failed backward pass, so that the script can retry.
-
-        A reset makes the reducer rebuild its buckets after the next pass, which is a collective. If it has already
-        rebuilt them, the other workers would not take part, so it is reset after every later pass to prevent that.
-        """
-        if self._needs_reset:
-            ddp.reducer._reset_state()
-            self._needs_reset = False
-            self._keeps_buckets = ddp._has_rebuilt_buckets
+    def before_backward(self, outputs: Any) -> None:
+        self.before_gradients()
+        if (ddp := self.wrapper()) is not None:
+            self.reducer.before_backward(ddp, outputs)
 
     def after_backward(self) -> None:
         self.is_due = False
-        self._needs_reset = self._keeps_buckets
+        self.reducer.after_reduction()
 
     def after_failed_backward(self) -> None:
-        ddp = self.wrapper()
-        if ddp is None or ddp.static_graph:  # a reset would erase the record of which parameters the graph uses
-            return
-        try:
-            ddp.reducer._check_reducer_finalized()
-        except RuntimeError:
-            self._needs_reset = True
+        self.is_due = False
+        self._num_received = 0
+        if (ddp := self.wrapper()) is not None:
+            self.reducer.after_failure(ddp, self._replace_reducer)
 
     def after_step(self) -> None:
         """Called after an optimizer has updated any of the model's parameters."""
@@ -128,22 +138,16 @@ class CommHook:
         self.close()
         if (ddp := self.wrapper()) is None:
             return
-        ddp.reducer._remove_autograd_hooks()
-        parameters, is_sparse = ddp._build_params_for_reducer()
-        names = ddp._build_debug_param_to_name_mapping(parameters)
         ddp.forward_sync_buffers = self._syncs_buffers
-        ddp._ddp_init_helper(parameters, is_sparse, names, ddp.static_graph)
-        ddp._has_rebuilt_buckets = False
-        if ddp.static_graph:
-            ddp.static_graph = False
-            ddp._set_static_graph()
+        replace_reducer(ddp, self.parameters)
 
 
 class AllReduceHook(CommHook):
     """Averages the gradients. The wrapper still broadcasts the buffers itself.
 
     The reducer reads a bucket only after the backward pass. Each bucket is therefore returned at once, and all are
-    overwritten with the mean when the last one arrives.
+    overwritten with the mean at the end of the pass. Without overlap, nothing is sent before then, so that a worker
+    can retry a failed pass on its own.
 
     A codec's state is committed at the optimizer step. If the script discards the gradients instead, as a GAN does
     with those that the generator's loss leaves in the critic, the state is reverted. That stops once the script
@@ -161,27 +165,44 @@ class AllReduceHook(CommHook):
         self._names = {id(p): name for name, p in self.replica.params.items()}
         self._views: dict[int, tuple[int, dict[str, Tensor]]] = {}  # by bucket, with the address of its buffer
         self._gradients: dict[str, Tensor] = {}
+        self._sparse: dict[str, tuple[Tensor, Future[Tensor]]] = {}  # this worker's share, and the future mean
+        self._has_averaged = False
         self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
         self._may_revert = True
         self._sample: dict[str, Tensor] | None = None  # of the latest mean, if this step has reverted the state
         self._commit()
 
-    def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
-        with torch.no_grad():
-            if bucket.index() == 0:
-                self._gradients = {}
-                if self.replica.before_last_backward is not None:
-                    self.replica.before_last_backward()
-            is_sparse = bucket.buffer().is_sparse
-            gradients = {} if is_sparse else self._views_of(bucket)
-            self._gradients |= gradients
-            if self.sender is not None:
-                for name, gradient in gradients.items():
-                    self.sender.add(name, gradient)
-            if bucket.is_last():
+    @torch.no_grad()
+    def reduce(self, bucket: GradBucket, is_first: bool, is_last: bool) -> Future[Tensor]:
+        if is_first:
+            self._gradients = {}
+            self._sparse = {}
+            self._has_averaged = False
+            if self.replica.before_last_backward is not None:
+                self.replica.before_last_backward()
+        result = self._collect(bucket)
+        if is_last:
+            ddp = self.wrapper()
+            if ddp is not None and self.reducer.is_recording(ddp):  # the pass has already ended
                 self._average()
-        result = super().on_bucket(bucket)
-        return allreduce_hook(self.group, bucket) if is_sparse else result
+            else:  # the reducer queues its own callback, which reads the buckets, after this one
+                Variable._execution_engine.queue_callback(self._average)
+        return result
+
+    def _collect(self, bucket: GradBucket) -> Future[Tensor]:
+        result = Future[Tensor]()
+        if bucket.buffer().is_sparse:
+            # Dividing in place would change other gradients, with which the values may share their memory.
+            share = bucket.buffer() / self.group.size()
+            self._sparse[self._names[id(bucket.parameters()[0])]] = share, result
+            return result
+        gradients = self._views_of(bucket)
+        self._gradients |= gradients
+        if self.sender is not None:
+            for name, gradient in gradients.items():
+                self.sender.add(name, gradient)
+        result.set_result(bucket.buffer())
+        return result
 
     def _views_of(self, bucket: GradBucket) -> dict[str, Tensor]:
         address = bucket.buffer().data_ptr()
@@ -190,7 +211,31 @@ class AllReduceHook(CommHook):
             self._views[bucket.index()] = address, {self._names[id(p)]: laid_out_like(p, view) for p, view in pairs}
         return self._views[bucket.index()][1]
 
+    @torch.no_grad()
     def _average(self) -> None:
+        sparse = [
+            self._sparse.pop(name) for name in sorted(self._sparse)
+        ]  # workers may order their buckets differently
+        tensors = [share for share, _ in sparse] + self.solo_group.deferred
+        self.solo_group.deferred = []
+        works = [torch.distributed.all_reduce(each, group=self.group, async_op=True) for each in tensors]
+        self._average_dense()
+        for work in works:
+            work.wait()
+        for mean, result in sparse:
+            result.set_result(mean)
+        self._has_averaged = True
+
+    def after_failed_backward(self) -> None:
+        if self.is_due and self._has_averaged:
+            self.recorder.warn(
+                "A backward pass failed after a model's gradients were averaged, so a retry is correct only if all "
+                "workers retry. If the model uses activation checkpointing, set use_reentrant=False.",
+                on_any_rank=True,
+            )
+        super().after_failed_backward()
+
+    def _average_dense(self) -> None:
         replica = self.replica
         own = replica.no_gradients()
         own.entries.update({n: Dense(g) for n, g in self._gradients.items() if replica.params[n].grad is not None})

@@ -136,11 +136,12 @@ class Interception:
         if not self.process.is_main_thread or self.run.in_backward:  # activation checkpointing nests backward passes
             backward(*args, **kwargs)
             return
-        self.run.before_gradients()
+        for hook in self.run.hooks:
+            hook.before_backward(args[0] if args else kwargs.get("tensors"))
         self.run.in_backward = True
         try:
             backward(*args, **kwargs)
-        except Exception:
+        except BaseException:
             for hook in self.run.hooks:
                 hook.after_failed_backward()
             raise

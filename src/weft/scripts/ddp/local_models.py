@@ -12,13 +12,10 @@ worker skips a step, as GradScaler does, and if a model has several optimizers.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import Any
 
 import torch
-from torch._C._distributed_c10d import ProcessGroup
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
@@ -45,23 +42,6 @@ class Reason(IntEnum):
     LEAVE = 3  # it exits, or calls something that only some workers call
 
 
-class SoloGroup(ProcessGroup):
-    """A process group of this rank alone, so that the reducer does not ask the others which parameters they used."""
-
-    def __init__(self) -> None:
-        super().__init__(0, 1)  # type: ignore[call-arg, arg-type, unused-ignore]
-
-    def allreduce(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        result = torch.futures.Future[Any]()
-        result.set_result(tensors)
-        return torch._C._distributed_c10d._create_work_from_future(result)  # type: ignore[attr-defined]
-
-    broadcast = allreduce  # type: ignore[assignment]
-
-
-solo_group = functools.cache(SoloGroup)  # the reducer does not keep the Python object alive
-
-
 class LocalModel(CommHook):
     """A model that each worker trains on its own.
 
@@ -80,7 +60,6 @@ class LocalModel(CommHook):
                 f"{option} is not supported for an unmodified script, whose epochs and steps Weft does not control. "
                 "Choose another value, or use weft.attach()."
             )
-        ddp.reducer._update_process_group(solo_group())
         ddp.forward_sync_buffers = False  # they are averaged with the parameters
         self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
         self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model

@@ -168,9 +168,10 @@ class DDPRun:
 
     def before_forward(self, ddp: DistributedDataParallel, inputs: Any) -> None:
         self.clock.before_forward(inputs)
-        self.before_gradients()
+        for each in self.hooks:
+            each.before_gradients()
         if (hook := self._hook_of(ddp)) is not None:
-            hook.before_forward(ddp)
+            hook.reducer.before_forward(ddp)
         if isinstance(hook, LocalModel):
             assert self.coordinator is not None
             self.coordinator.before_training(hook)
@@ -179,12 +180,12 @@ class DDPRun:
         elif hook is None and ddp.training:
             self.obstacle = "trains a wrapper that was copied, replaced by another, or created before Weft was set up"
 
-    def before_gradients(self) -> None:
-        for hook in self.hooks:
-            hook.before_gradients()
-
     def _on_reduced(self) -> None:
-        if not self.in_backward:  # the script has kept its own reference to torch.autograd.backward
+        if self.in_backward:
+            return
+        if torch._C._current_graph_task_id() == -1:  # Lightning reduces a static graph's first pass after it has ended
+            self.after_backward()
+        else:  # the script has kept its own reference to torch.autograd.backward
             Variable._execution_engine.queue_callback(self.after_backward)
 
     def after_backward(self) -> None:
