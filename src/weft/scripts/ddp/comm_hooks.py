@@ -64,7 +64,7 @@ class CommHook:
         self.steps = 0
         self.parameters = {id(p) for p in reduced_parameters(ddp)}
         self._syncs_buffers = ddp.forward_sync_buffers
-        self.reducer = ReducerState()
+        self.reducer_state = ReducerState()
         self.solo_group = SoloGroup()
         self._num_received = 0  # gradients of the current pass
 
@@ -114,17 +114,17 @@ class CommHook:
     def before_backward(self, outputs: Any) -> None:
         self.before_gradients()
         if (ddp := self.wrapper()) is not None:
-            self.reducer.before_backward(ddp, outputs)
+            self.reducer_state.before_backward(ddp, outputs)
 
     def after_backward(self) -> None:
         self.is_due = False
-        self.reducer.after_reduction()
+        self.reducer_state.after_reduction()
 
     def after_failed_backward(self) -> None:
         self.is_due = False
         self._num_received = 0
         if (ddp := self.wrapper()) is not None:
-            self.reducer.after_failure(ddp, self._replace_reducer)
+            self.reducer_state.after_failure(ddp, self._replace_reducer)
 
     def after_step(self) -> None:
         """Called after an optimizer has updated any of the model's parameters."""
@@ -180,29 +180,33 @@ class AllReduceHook(CommHook):
             self._has_averaged = False
             if self.replica.before_last_backward is not None:
                 self.replica.before_last_backward()
-        result = self._collect(bucket)
+        if bucket.buffer().is_sparse:
+            result = self._collect_sparse(bucket)
+        else:
+            self._collect_dense(bucket)
+            result = super().reduce(bucket, is_first, is_last)
         if is_last:
             ddp = self.wrapper()
-            if ddp is not None and self.reducer.is_recording(ddp):  # the pass has already ended
+            if ddp is not None and self.reducer_state.is_recording(ddp):  # the pass has already ended
                 self._average()
             else:  # the reducer queues its own callback, which reads the buckets, after this one
                 Variable._execution_engine.queue_callback(self._average)
         return result
 
-    def _collect(self, bucket: GradBucket) -> Future[Tensor]:
+    def _collect_sparse(self, bucket: GradBucket) -> Future[Tensor]:
+        name = self._names[id(bucket.parameters()[0])]
+        # Dividing in place would change other gradients, with which the values may share their memory.
+        share = bucket.buffer() / self.group.size()
         result = Future[Tensor]()
-        if bucket.buffer().is_sparse:
-            # Dividing in place would change other gradients, with which the values may share their memory.
-            share = bucket.buffer() / self.group.size()
-            self._sparse[self._names[id(bucket.parameters()[0])]] = share, result
-            return result
+        self._sparse[name] = share, result
+        return result
+
+    def _collect_dense(self, bucket: GradBucket) -> None:
         gradients = self._views_of(bucket)
         self._gradients |= gradients
         if self.sender is not None:
             for name, gradient in gradients.items():
                 self.sender.add(name, gradient)
-        result.set_result(bucket.buffer())
-        return result
 
     def _views_of(self, bucket: GradBucket) -> dict[str, Tensor]:
         address = bucket.buffer().data_ptr()
@@ -213,9 +217,8 @@ class AllReduceHook(CommHook):
 
     @torch.no_grad()
     def _average(self) -> None:
-        sparse = [
-            self._sparse.pop(name) for name in sorted(self._sparse)
-        ]  # workers may order their buckets differently
+        # Sort by name, because workers may order their buckets differently.
+        sparse = [self._sparse.pop(name) for name in sorted(self._sparse)]
         tensors = [share for share, _ in sparse] + self.solo_group.deferred
         self.solo_group.deferred = []
         works = [torch.distributed.all_reduce(each, group=self.group, async_op=True) for each in tensors]

@@ -1,4 +1,4 @@
-"""Control over the state of torch's reducer, which cannot recover from a failed backward pass by itself."""
+"""Utilities to reset or replace DDP's reducer, which cannot recover from a failed backward pass by itself."""
 
 from __future__ import annotations
 
@@ -6,23 +6,24 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch._compile import _disable_dynamo
 from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
+from weft.comm.process_group_backend import done
+
 BROADCASTS_PER_REBUILD = 2  # the order of the parameters, and the sizes of the buckets
 
 
 class SoloGroup(ProcessGroup):
-    """A process group of this rank alone, which keeps the reducer from communicating by itself.
+    """A single-rank process group that prevents the reducer from running its own collectives.
 
     Workers need not agree on their buckets, because Weft exchanges gradients by name.
 
     Attributes:
-        deferred: The tensors that the reducer wants summed, which count the workers that have used each parameter.
+        deferred: The reducer's map of locally used parameters. ``AllReduceHook`` all-reduces it with the gradients.
     """
 
     def __init__(self) -> None:
@@ -32,24 +33,18 @@ class SoloGroup(ProcessGroup):
 
     def allreduce(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
         self.deferred = list(tensors)
-        return completed_work(tensors)
+        return done(tensors)
 
     @_disable_dynamo  # it runs in the forward pass, which the script may have compiled
     def broadcast(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        """Answer every rebuild of the buckets with the layout of the first.
+        """Record the bucket layout of the first rebuild, and reuse it in later rebuilds.
 
         A reset causes another rebuild, but ``GradBucket.parameters()`` keeps describing the first layout.
         """
         if len(self._layout) == BROADCASTS_PER_REBUILD:
             tensors[0].copy_(self._layout.pop(0))
         self._layout.append(tensors[0].clone())
-        return completed_work(tensors)
-
-
-def completed_work(tensors: list[Tensor]) -> Any:
-    result = torch.futures.Future[Any]()
-    result.set_result(tensors)
-    return torch._C._distributed_c10d._create_work_from_future(result)  # type: ignore[attr-defined]
+        return done(tensors)
 
 
 def replace_reducer(ddp: DistributedDataParallel, parameter_ids: set[int]) -> None:
@@ -69,7 +64,7 @@ def replace_reducer(ddp: DistributedDataParallel, parameter_ids: set[int]) -> No
 
 
 class ReducerState:
-    """Follows a wrapper's reducer, and resets it so that the script can retry a failed backward pass."""
+    """Tracks the state of DDP's reducer, and resets it so that the script can retry a failed backward pass."""
 
     def __init__(self) -> None:
         self._has_reduced = False
@@ -89,7 +84,7 @@ class ReducerState:
         self._expects_gradients |= ddp.require_backward_grad_sync
 
     def before_backward(self, ddp: DistributedDataParallel, outputs: Any) -> None:
-        """Prepare the reducer for a retry on a retained graph, which has no forward pass to do so."""
+        """Prepare the reducer if the script retries on a retained graph, without a new forward pass."""
         if self._needs_preparing and ddp.require_backward_grad_sync:
             ddp.reducer.prepare_for_backward([each for each in tree_leaves(outputs) if isinstance(each, Tensor)])
 
@@ -98,7 +93,7 @@ class ReducerState:
         self._expects_gradients = self._has_failed = self._needs_preparing = False
 
     def after_failure(self, ddp: DistributedDataParallel, replace: Callable[[DistributedDataParallel], None]) -> None:
-        """Discard the unfinished reduction, and call ``replace`` if that takes a new reducer."""
+        """Discard the unfinished reduction, and call ``replace`` if a new reducer is required."""
         self._has_failed = self._expects_gradients
         if self.is_recording(ddp):  # a reset would keep the incomplete counts
             replace(ddp)

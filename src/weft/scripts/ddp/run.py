@@ -171,7 +171,7 @@ class DDPRun:
         for each in self.hooks:
             each.before_gradients()
         if (hook := self._hook_of(ddp)) is not None:
-            hook.reducer.before_forward(ddp)
+            hook.reducer_state.before_forward(ddp)
         if isinstance(hook, LocalModel):
             assert self.coordinator is not None
             self.coordinator.before_training(hook)
