@@ -1,1 +1,3 @@
-__version__ = "0.1.0"
+"""The version of Weft. The package metadata is read from this file."""
+
+__version__ = "0.5.0"
