@@ -19,6 +19,7 @@ import msgspec
 from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
 from weft.cost import AUTO, LinkSpeed, all_reduce_bytes
+from weft.internals.training import TRAINING
 from weft.utils.run_origin import ProcessEnvironment
 
 if TYPE_CHECKING:
@@ -444,5 +445,9 @@ def hosts_of(members: Sequence[int], hosts: Sequence[Sequence[int]]) -> tuple[tu
 
 def resolve(entry: str) -> Callable[..., Any]:
     module, _, name = entry.partition(":")
-    function: Callable[..., Any] = getattr(importlib.import_module(module), name)
+    try:
+        function: Callable[..., Any] = getattr(importlib.import_module(module), name)
+    except ImportError:
+        TRAINING.require()  # explains the error, if a private name of torch has caused it
+        raise
     return function

@@ -132,7 +132,7 @@ class ForkServer:
         if new:
             with importing():
                 for module in new:
-                    with contextlib.suppress(ImportError):  # the process that needs the module reports the error
+                    with contextlib.suppress(Exception):  # the process that needs the module reports the error
                         importlib.import_module(module)
 
     def _on_launcher(self) -> None:

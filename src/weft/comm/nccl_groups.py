@@ -25,6 +25,8 @@ from torch.distributed.tensor import placement_types
 from weft.comm.link import Link
 from weft.comm.process_group_backend import check_no_default_group
 from weft.comm.torch_distributed.process_groups import watchdog_timeout
+from weft.internals.model_parallel import SHARDING
+from weft.internals.versions import is_older
 
 #: Called with the link and the size of the input before each collective. The collective is skipped and yields zeros if
 #: this returns False.
@@ -67,13 +69,18 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
         return
     check_no_default_group()
     # Without a device_id, communicators are created on first use, and each pair of pipeline ranks gets its own stream.
+    # Since 2.16, torch always binds a device, and would guess it from the rank.
+    device = None if is_older("torch", "2.16") else torch.device("cuda", torch.cuda.current_device())
     timeout = watchdog_timeout(world.deadline_s)
-    dist.init_process_group("nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout)
+    dist.init_process_group(
+        "nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout, device_id=device
+    )
     _OWNER.append(world)
     try:
         links = {**groups, tuple(range(world.world)): world}
         with ExitStack() as stack:
-            for module, name, sent in COLLECTIVES:
+            # An older torch names them differently, and runs only pipelines, which call none of them.
+            for module, name, sent in () if SHARDING.is_too_old else COLLECTIVES:
                 stack.callback(setattr, module, name, call := getattr(module, name))
                 setattr(module, name, _observed(call, sent, links, admit))
             yield

@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from weft.errors import Incompatible
+from weft.internals.integrations import HUGGING_FACE_EXPORT, WEIGHT_CONVERSION
 from weft.patterns.training.huggingface_meta import Pretrained
 from weft.resilience.checkpoint import StoredTensor
 
@@ -34,6 +35,9 @@ class SavedWeights:
         self.unexpected: list[str] = []
         if model.is_builtin:
             self.skeleton = build_skeleton(model)
+            HUGGING_FACE_EXPORT.require()
+            if not WEIGHT_CONVERSION.is_too_old:
+                WEIGHT_CONVERSION.require()
             self._match(self.skeleton)
         placeholders = {key: torch.empty(t.shape, dtype=t.dtype, device="meta") for key, t in self.state.items()}
         with SourceTracker(placeholders) as tracker:
@@ -59,17 +63,16 @@ class SavedWeights:
                     f"used another version of transformers. {WITHOUT_EXPORT}"
                 )
         self.unexpected = [key for key in self.state if key not in expected]
-        ties = getattr(skeleton, "all_tied_weights_keys", {})
+        ties = {} if WEIGHT_CONVERSION.is_too_old else skeleton.all_tied_weights_keys
         tied = [key for key, source in ties.items() if self.state.get(key) is self.state.get(source)]
         for key in [*tied, *(skeleton._keys_to_ignore_on_save or ())]:
             self.state.pop(key, None)
 
     def _convert(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
-        if self.skeleton is None:
+        if self.skeleton is None or WEIGHT_CONVERSION.is_too_old:
             return state
-        # Before version 5, transformers loads state_dict keys as they are.
-        revert = getattr(importlib.import_module("transformers.modeling_utils"), "revert_weight_conversion", None)
-        return dict(revert(self.skeleton, state)) if revert else state
+        revert = importlib.import_module("transformers.modeling_utils").revert_weight_conversion
+        return dict(revert(self.skeleton, state))
 
 
 class SourceTracker(TorchDispatchMode):

@@ -88,6 +88,8 @@ def check(config: Config) -> None:
     # Settings that depend on the pattern.
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
+    for feature in pattern.torch_features(config.workers):
+        feature.check_version()
     _check_attack(config, pattern)
     _check_loading(config, pattern)
     if config.skip_bad_steps and (config.restarts == 0 or not pattern.recovery.skips_bad_steps):

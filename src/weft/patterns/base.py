@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.comm.link import WORLD
+from weft.internals.feature import Feature
+from weft.internals.training import COMPILE, RECOMPUTE, TRAINING
 from weft.patterns.aspects import (
     Capabilities,
     CostModel,
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from weft.patterns.report_sections import Section
 
 Tier = Literal["stable", "beta", "contrib"]
+BLOCK_FEATURES = {"recompute": RECOMPUTE, "compile": COMPILE}
 
 
 @dataclass(frozen=True)
@@ -140,6 +143,10 @@ class Pattern(ABC):
         """Return the communication groups. The first one contains all workers."""
         nbytes = sum(facts.gradient_bytes.values()) + facts.running_bytes
         return [CommGroup(WORLD, tuple(range(workers)), nbytes)]
+
+    def torch_features(self, workers: int) -> list[Feature]:
+        """Return the features whose requirements on torch are checked before a run starts."""
+        return [TRAINING, *(BLOCK_FEATURES[option] for option in self.workload.block_options)]
 
     def check(self, facts: Facts, config: Config) -> None:
         """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""

@@ -98,7 +98,7 @@ def time_candidates(handle: ProcessHandle) -> None:
         device = worker_device(request.facts, rank)
 
         def room() -> int:
-            return memory_left() if device.type == "cpu" else torch.accelerator.get_memory_info(device)[0]
+            return memory_left() if device.type == "cpu" else torch.cuda.mem_get_info(device)[0]
 
         left, runs, timings = room(), list[Iterator[SafePoint]](), list[list[float]]()
 

@@ -89,7 +89,11 @@ def learn_facts(handle: ProcessHandle) -> None:
 
 
 def pattern_of(config: Config) -> Pattern:
-    return registry.build(config.pattern, config.pattern_options)
+    """Build the run's pattern. Raise Incompatible if this process's torch lacks a name that the pattern needs."""
+    pattern = registry.build(config.pattern, config.pattern_options)
+    for feature in pattern.torch_features(config.workers):
+        feature.require()
+    return pattern
 
 
 def task_of(config: Config) -> Task:

@@ -23,6 +23,7 @@ from weft.codecs.momentum import RunningMomentum
 from weft.codecs.quantize import Blocks, Int8, MatrixLayout, Qsgd, Sign
 from weft.codecs.sparsify import BLOCK, Array, Indices, TopK, num_kept, scaled
 from weft.errors import ConfigError
+from weft.internals.integrations import FUSED_KERNELS
 
 SWITCH = "WEFT_FUSED_CODECS"
 MIN_NUMEL = 1 << 18  # for smaller tensors, loading Numba costs more time than the kernels save
@@ -35,6 +36,8 @@ def load_kernels() -> Any:
     if importlib.util.find_spec("numba") is None:
         return None
     try:
+        importlib.import_module("numba")  # if this fails, its own error is the more useful one
+        FUSED_KERNELS.require()
         return importlib.import_module("weft.codecs.fused.kernels")
     except Exception as error:  # for example, Numba raises AttributeError if it finds a folder named "coverage"
         warnings.warn(

@@ -17,6 +17,7 @@ from weft.comm.grace_period import GRACE
 from weft.comm.link import Op
 from weft.comm.torch_distributed.peers import Peers
 from weft.errors import CommError, DeadlineExceeded
+from weft.internals.links import PROCESS_GROUPS
 
 if TYPE_CHECKING:
     import torch
@@ -62,6 +63,7 @@ class ProcessGroups:
         join_s: float,
         call_s: float,
     ) -> None:
+        PROCESS_GROUPS.require()
         dist = _torch_distributed()
         shared = store if isinstance(store, dist.Store) else dist.FileStore(str(store), world)
         self._store = dist.PrefixStore("weft", shared)

@@ -22,6 +22,7 @@ import msgspec
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.comm.link import WORLD
 from weft.errors import ConfigError, Incompatible
+from weft.internals.feature import Feature
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.aspects import (
     HELD_BACK,
@@ -215,6 +216,10 @@ class LocalSGD(Pattern):
             f"from step {self.local_start_step(facts) + 1} on, localsgd workers step with their own gradients "
             f"(every={self.every}), unlike a single process. Check --pattern allreduce instead"
         )
+
+    def torch_features(self, workers: int) -> list[Feature]:
+        within = self.sharded(workers) if self.is_sharded else self.within
+        return within.torch_features(workers)
 
     def check(self, facts: Facts, config: Config) -> None:
         self.num_islands(config.workers)

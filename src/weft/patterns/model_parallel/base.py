@@ -20,6 +20,8 @@ from weft.config import Config, PipelineChoice
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError
+from weft.internals.feature import Feature
+from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
 from weft.patterns.aspects import (
     BLOCK_OPTIONS,
     HELD_BACK,
@@ -143,6 +145,16 @@ class SplitPattern(Pattern):
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return why_codec_not_equivalent(self.codec)
+
+    def torch_features(self, workers: int) -> list[Feature]:
+        layout = self.layout(workers)
+        is_used = {
+            SHARDING: layout.sharded > 1,
+            TENSOR_PARALLELISM: layout.tensor > 1,
+            PIPELINING: layout.pipeline > 1,
+            SEVERAL_AXES: sum(getattr(layout, axis) > 1 for axis in AXES) > 1,
+        }
+        return [*super().torch_features(workers), SPLITTING, *filter(is_used.get, is_used)]
 
     def check(self, facts: Facts, config: Config) -> None:
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp._common_utils import collect_grad_tensors
 from torch.distributed.tensor import DTensor, Shard
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -207,6 +206,8 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
     FSDP triggers the gather from gradient hooks on the block's output tensors. These hooks miss tensors inside custom
     objects, and views that are later modified in place.
     """
+    from torch.distributed.fsdp._common_utils import collect_grad_tensors
+
     who, before = type(task).__name__, {p: p.grad for p in model.parameters()}
     blocks = find_blocks(task, model)
     owner = {p.untyped_storage().data_ptr(): n for n, block in blocks.items() for p in block.parameters() if p.numel()}

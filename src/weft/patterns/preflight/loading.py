@@ -14,6 +14,8 @@ from weft.config import Config
 from weft.data.partition import DIVIDED, Indices
 from weft.data.seeding import key_int
 from weft.errors import CheckpointError, DataError
+from weft.internals.training import LOADERS
+from weft.internals.versions import installed_version
 from weft.patterns.base import Pattern
 from weft.patterns.facts import LoadingFacts, Seeding
 from weft.patterns.preflight.data import Data
@@ -42,6 +44,8 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> L
         found = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
     if data.first is not None:
         found |= probe_stream(task, name_of(data.train), config)
+    if LOADERS.missing:
+        found["why_in_worker"] = f"torch {installed_version('torch')} does not have {LOADERS.missing[0]}"
     return LoadingFacts(**found)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -87,8 +87,7 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
         state = {key: value for key, value in vars(module).items() if isinstance(value, (Tensor, *PLAIN))}
         states[module] = cloned(state | {"_buffers": module._buffers})
     # The copies keep tensors alive, such as cached keys. The memory plan counts them through saved-tensor hooks.
-    for tensor in filter(torch.is_tensor, tree_leaves([states, *map(vars, copies.values())])):
-        torch._C._autograd._make_saved_tensor(tensor, is_output=False)
+    report_as_saved(filter(torch.is_tensor, tree_leaves([states, *map(vars, copies.values())])))
 
     def run(*_: Tensor) -> Any:
         if first:
@@ -102,6 +101,21 @@ def repeatable(block: nn.Module, forward: Any, args: Any, kwargs: Any) -> Callab
             return forward(*args, **kwargs)
 
     return run
+
+
+class Save(torch.autograd.Function):
+    """An operation that only saves its inputs for a backward pass."""
+
+    @staticmethod
+    def forward(ctx: Any, anchor: Tensor, *tensors: Tensor) -> Tensor:
+        ctx.save_for_backward(*tensors)
+        return anchor
+
+
+def report_as_saved(tensors: Iterable[Tensor]) -> None:
+    """Pass ``tensors`` to the active saved-tensor hooks, without keeping them."""
+    with torch._C.DisableTorchFunction():  # these calls are not part of the model
+        Save.apply(torch.empty(0, requires_grad=True), *tensors)  # type: ignore[no-untyped-call]
 
 
 def cloned(tree: Any) -> Any:

@@ -16,6 +16,8 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
+from weft.internals.integrations import HUGGING_FACE_EXPORT
+
 META_KEY = "huggingface"
 INCIDENTAL_SETTINGS = re.compile(r"^_|^output_|drop|dtype|_token_id$|use_cache|architectures|problem_type|quantization")
 #: A module or adapter name. These become folder names, so they must not lead out of the exported folder.
@@ -89,6 +91,7 @@ def describe(prefix: str, model: Any) -> Pretrained:
         base = model.get_base_model()
         described.base_prefix = next(f"{name}." for name, module in model.named_modules() if module is base)
     if is_transformers_model(base):
+        HUGGING_FACE_EXPORT.require()
         cls = original_class(base)
         described.architecture = cls.__name__
         described.is_builtin = cls.__module__.startswith("transformers.")

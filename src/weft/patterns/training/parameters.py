@@ -85,7 +85,7 @@ PUT_INTO_MODEL = (
 def hooked_parameter(model: nn.Module) -> str:
     """Return the name of a parameter that has a gradient hook, or "" if there is none."""
     for name, p in model.named_parameters():
-        if p._backward_hooks or getattr(p, "_post_accumulate_grad_hooks", None):
+        if p._backward_hooks or p._post_accumulate_grad_hooks:
             return name
     return ""
 

@@ -10,6 +10,8 @@ from torch import nn
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
 from weft.errors import Incompatible
+from weft.internals.scripts import ATTACHED
+from weft.patterns import registry
 from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.lockstep import Lockstep
@@ -37,6 +39,8 @@ def start_training(
     trial: EquivalenceTrial | None,
 ) -> Training:
     config = recorder.config
+    for feature in (ATTACHED, *registry.build(config.pattern, config.pattern_options).torch_features(config.workers)):
+        feature.require()
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
     if not any(p.requires_grad for p in model.parameters()):
         raise Incompatible(

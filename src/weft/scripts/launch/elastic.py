@@ -22,6 +22,7 @@ from torch.distributed.launcher import api as launcher_api
 
 from weft.comm.torch_distributed import prefixed_store
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, WeftError, reject_urls
+from weft.internals.scripts import TORCHRUN
 from weft.scripts.launch.console import ScriptConsole
 from weft.scripts.launch.launcher import check_launch, report_end, with_environment
 from weft.scripts.launch.node_attempt import NodeAttempt
@@ -67,6 +68,7 @@ def launch_node(spec: ScriptSpec, options: Sequence[str]) -> None:
 
 
 def run_agent(spec: ScriptSpec, args: argparse.Namespace) -> None:
+    TORCHRUN.require()
     args.training_script_args.insert(0, args.training_script)
     args.training_script = str(PACKAGE / "scripts" / "elastic_worker.py")
     args.module = args.run_path = args.no_python = False

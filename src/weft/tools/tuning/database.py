@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, WeftError
+from weft.internals.integrations import STUDY_DATABASE
 from weft.storage.bounded_json import TOO_DEEP
 from weft.tools.tuning.database_url import DatabaseURL
 
@@ -44,6 +45,7 @@ class Database:
     """A study's database. ``warn`` is called once for each outage."""
 
     def __init__(self, url: DatabaseURL, warn: Callable[[str], None], interrupts: Interrupts) -> None:
+        STUDY_DATABASE.require()
         self._interrupts = interrupts
         self._url = url
         self._warn = warn

@@ -12,12 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
-from torch.distributed.pipelining._backward import (
-    construct_reverse_graph,
-    reverse_closure,
-    stage_backward_input,
-    stage_backward_weight,
-)
 
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.tape import Boundary
@@ -55,6 +49,13 @@ def input_gradient(
     ``outputs``, ``grads`` and ``inputs`` are as in ``full_backward``. The first stage needs no input gradients, so its
     entire backward pass is deferred to the callback.
     """
+    from torch.distributed.pipelining._backward import (
+        construct_reverse_graph,
+        reverse_closure,
+        stage_backward_input,
+        stage_backward_weight,
+    )
+
     outputs, grads = differentiable(outputs, grads)
     if not inputs or not outputs:
         return gradients_of(inputs), lambda: torch.autograd.backward(outputs, grads)

@@ -21,7 +21,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 from torch._C import DisableTorchFunction
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 
 from weft.errors import TaskError
 from weft.patterns.model_parallel.dtensors import full_tensor
@@ -120,10 +120,10 @@ class Tape(TorchFunctionMode):
         inputs = tensors_of((args, kwargs))
 
         def run() -> Any:
-            is_free = _get_current_function_mode() is self and not self._watches(module, inputs)
+            is_free = torch.overrides._get_current_function_mode() is self and not self._watches(module, inputs)
             self.in_module = True
             try:
-                with _pop_mode_temporarily() if is_free else nullcontext():
+                with torch.overrides._pop_mode_temporarily() if is_free else nullcontext():
                     return call(*args, **kwargs)
             finally:
                 self.in_module = False

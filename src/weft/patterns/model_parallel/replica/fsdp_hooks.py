@@ -5,15 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
-from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
-from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
 
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import Layout
@@ -37,6 +34,12 @@ def explain_mismatch(layout: Layout) -> Iterator[None]:
         if layout.sharded == 1:
             raise
         raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
+
+
+def gathered_gradient(param: Any) -> Tensor | None:
+    """Return the unsharded gradient of FSDP's parameter ``param``, or None if it has none or was never gathered."""
+    # SHARDING has checked the name, so its absence only means that FSDP has not assigned it yet.
+    return param.unsharded_param.grad if hasattr(param, "_unsharded_param") else None
 
 
 class GatherLog:
@@ -63,14 +66,15 @@ class GatherLog:
         prepares another backward pass only for an idle block, but normally resets the state only after the entire
         backward pass. A checkpointed block that runs several times would then keep only its last gradient.
         """
+        from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
+
         state = module._get_fsdp_state()
         for group in state._fsdp_param_groups:
             reduce = group.post_backward
 
             def note_used(*unused: Any, group: Any = group, reduce: Callable[..., None] = reduce) -> None:
                 if self.counting:
-                    gathered = [p for p in group.fsdp_params if hasattr(p, "_unsharded_param")]
-                    self.used.update(id(p.sharded_param) for p in gathered if p.unsharded_param.grad is not None)
+                    self.used.update(id(p.sharded_param) for p in group.fsdp_params if gathered_gradient(p) is not None)
                 reduce(*unused)
                 state._training_state = TrainingState.IDLE
 
@@ -83,12 +87,12 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
             log.watch(module)
-            module.set_custom_all_gather(LoggedGather(scratch, log, k))
+            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, log, k)))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
             if scratch is not None:
-                module.set_custom_reduce_scatter(ScatterThroughScratch(scratch))
+                module.set_custom_reduce_scatter(cast(Any, ScatterThroughScratch(scratch)))
                 # Collectives are synchronous, so prefetching would hide no latency and would hold one more block.
                 # Telling a block to prefetch itself disables prefetching.
                 module.set_modules_to_backward_prefetch([module])
@@ -121,19 +125,21 @@ class ScratchBuffer:
         return self._memory[:nbytes].view(dtype).view(*size)
 
 
-class LoggedGather(DefaultAllGather):
+class LoggedGather:
+    """An all-gather that reports to ``log``. Its output is stored in the scratch buffer, if there is one."""
+
     def __init__(self, scratch: ScratchBuffer | None, log: GatherLog, block: int) -> None:
         self.scratch, self.log, self.block = scratch, log, block
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        return self.scratch.take(size, dtype) if self.scratch else super().allocate(size, dtype=dtype, device=device)
+        return self.scratch.take(size, dtype) if self.scratch else torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         self.log.note(self.block)
-        return super().__call__(output_tensor, input_tensor, group, async_op)
+        return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
 
 
-class ScatterThroughScratch(ReduceScatter):
+class ScatterThroughScratch:
     """A reduce-scatter whose input is stored in the scratch buffer.
 
     FSDP calls ``allocate`` twice per reduce-scatter, first for the input and then for the output. The output becomes

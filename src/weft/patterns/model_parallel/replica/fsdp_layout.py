@@ -7,7 +7,6 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
-from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
 from torch.distributed.tensor import DTensor
 
 
@@ -30,14 +29,14 @@ def shard_module(module: nn.Module, **options: Any) -> None:
                 gather_with_strides(param, original)
 
 
-def gather_with_strides(param: FSDPParam, strides: tuple[int, ...]) -> None:
+def gather_with_strides(param: Any, strides: tuple[int, ...]) -> None:
     """Rearrange ``param`` in place after each all-gather, which delivers its elements in row-major order."""
     row_major = param._contiguous_orig_stride
     param._contiguous_orig_stride = strides  # FSDP views the gathered memory with these
     init_unsharded_param = param.init_unsharded_param
 
     def init_and_rearrange() -> None:
-        init_unsharded_param()  # type: ignore[no-untyped-call]
+        init_unsharded_param()
         gathered = param.unsharded_param.data  # autograd must not see the write, because backward gathers again
         gathered.copy_(gathered.as_strided(gathered.shape, row_major).clone())
 

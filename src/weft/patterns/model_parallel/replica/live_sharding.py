@@ -18,7 +18,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor, local
-from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
+from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, gathered_gradient, install_hooks
 from weft.patterns.model_parallel.replica.fsdp_layout import shard_module
 from weft.patterns.training.blocks import outermost, with_own_parameters
 from weft.patterns.training.parameter_replacement import keeping_attributes
@@ -54,7 +54,7 @@ class WeightedGatherLog(GatherLog):
 
     def _weigh(self, group: Any, reduce: Callable[..., None], *unused: Any) -> None:
         for p in group.fsdp_params:
-            if hasattr(p, "_unsharded_param") and (gradient := p.unsharded_param.grad) is not None:
+            if (gradient := gathered_gradient(p)) is not None:
                 gradient.mul_(self.weight) if self.weight else gradient.zero_()
         reduce(*unused)
 
@@ -91,7 +91,7 @@ def forget_forward(model: nn.Module) -> None:
             # FSDP prefetches by the order of forward passes, which must stay the same on all workers.
             for group in module._get_fsdp_state()._fsdp_param_groups:
                 group._post_forward_indices.clear()
-                getattr(group.comm_ctx, "post_forward_order", []).clear()
+                getattr(group.comm_ctx, "post_forward_order", []).clear()  # absent until the first forward pass
 
 
 def check(model: nn.Module, device: str) -> None:

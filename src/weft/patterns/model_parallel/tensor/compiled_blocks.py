@@ -6,7 +6,6 @@ from typing import Any
 from unittest.mock import patch
 
 from torch import Tensor
-from torch._functorch._aot_autograd.runtime_wrappers import AOTDispatchAutograd
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
@@ -16,6 +15,8 @@ def accepting_unused_outputs(mesh: DeviceMesh) -> Any:
 
     Without it, the compiled backward pass raises an error (pytorch/pytorch#172556).
     """
+    from torch._functorch._aot_autograd.runtime_wrappers import AOTDispatchAutograd
+
     process = AOTDispatchAutograd.process_runtime_tangent
 
     def replicate(gradient: Any, meta: Any, *args: Any, **kwargs: Any) -> Any:

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.parallel.loss import customized_loss_ops
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map, tree_map_only
@@ -319,6 +318,8 @@ customized_loss_ops[_op] = _require_fused(customized_loss_ops[_op])
 @contextmanager
 def as_another_rank() -> Iterator[None]:
     """Allow this process to simulate a different rank, by clearing DTensor's rank-specific cache on entry and exit."""
+    from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+
     _clear_sharding_prop_cache()
     try:
         yield

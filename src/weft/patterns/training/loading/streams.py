@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from weft.data.seeding import key_int
 from weft.errors import DataError
+from weft.internals.integrations import HUGGING_FACE_STREAMS, WEBDATASET
 from weft.patterns.context import Context
 from weft.patterns.training.attributes.attribute_state import has_state_dict
 from weft.patterns.training.loading.keyed_batches import one_thread
@@ -229,6 +230,8 @@ def stream_of(dataset: Any, epoch: int, shard: int | None, seed: int) -> Any:
 
 def count_shards(dataset: Any) -> int:
     """Return the number of shards that can be read separately, or 0 if the stream has none."""
+    if isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ())):
+        HUGGING_FACE_STREAMS.require()
     if not is_webdataset(dataset):
         return getattr(dataset, "num_shards", 0) if hasattr(dataset, "shard") else 0
     source = dataset.pipeline[0]
@@ -242,6 +245,7 @@ def is_webdataset(dataset: Any) -> bool:
 
 def seeded_webdataset(dataset: Any, epoch: int, shard: int | None, seed: int) -> Any:
     """Copy a WebDataset pipeline, so that it neither splits itself by rank nor shuffles by the clock."""
+    WEBDATASET.require()
     wds = sys.modules["webdataset"]
     dropped = [wds.single_node_only, wds.split_by_node, wds.split_by_worker]
     if shard is not None:

@@ -1,0 +1,59 @@
+"""The private and undocumented names of libraries other than torch."""
+
+from weft.internals.feature import Feature
+
+SAFETENSORS = "export with --to safetensors"
+
+HUGGING_FACE_EXPORT = Feature(
+    "Exporting to Hugging Face's format",
+    {"transformers.modeling_utils:PreTrainedModel": "_hf_peft_config_loaded _keys_to_ignore_on_save"},
+    library="transformers",
+    alternative=SAFETENSORS,
+)
+
+#: The names that wrappers add to the keys of a state_dict. An export rejects keys that it does not recognize, so this
+#: is never required.
+WRAPPED_KEYS = Feature(
+    "Exporting a wrapped model",
+    {"torch.distributed.algorithms._checkpoint.checkpoint_wrapper:ActivationWrapper": "_checkpoint_wrapped_module"},
+)
+
+#: Older versions save the keys of a state_dict as they are.
+WEIGHT_CONVERSION = Feature(
+    "Exporting to Hugging Face's format",
+    {
+        "transformers.modeling_utils": "revert_weight_conversion",
+        "transformers.modeling_utils:PreTrainedModel": "all_tied_weights_keys",
+    },
+    library="transformers",
+    since="5.0",
+    alternative=SAFETENSORS,
+)
+
+#: Without these, a stream would count as one that has no shards and is never reshuffled.
+HUGGING_FACE_STREAMS = Feature(
+    "Streaming a Hugging Face dataset",
+    {"datasets:IterableDataset": "num_shards set_epoch shard"},
+    library="datasets",
+)
+
+WEBDATASET = Feature(
+    "Streaming a WebDataset",
+    {
+        "webdataset.compat": "check_empty",
+        "webdataset.filters": "_shuffle",
+        "webdataset.filters:FilterFunction": "f kw",
+        "webdataset.filters:detshuffle": "epoch",
+        "webdataset:SimpleShardList": "urls",
+    },
+    library="webdataset",
+)
+
+FUSED_KERNELS = Feature("Compiling kernels", {"numba.core.codegen": "get_host_cpu_features"}, library="numba")
+
+STUDY_DATABASE = Feature(
+    "Storing a search in a database",
+    {"optuna.storages:_CachedStorage": "_backend", "optuna.storages:RDBStorage": "engine"},
+    library="optuna",
+    alternative="pass a folder as --study",
+)

@@ -1,0 +1,14 @@
+"""The private names of torch behind the links that run on its process groups."""
+
+from weft.internals.feature import Feature
+
+PROCESS_GROUPS = Feature(
+    "A link over Gloo or NCCL",
+    {
+        "torch.distributed:ProcessGroupGloo": "_allgather_base",
+        "torch.distributed:ProcessGroupGloo._Options": "_devices",
+        "torch._C._distributed_c10d": "PrefixStore Store",
+        "torch._C._distributed_c10d:Backend.Options": "_timeout",
+    },
+    alternative="use --link tcp",
+)

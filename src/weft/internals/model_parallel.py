@@ -1,0 +1,87 @@
+"""The private names of torch behind the patterns that split the model."""
+
+from weft.internals.feature import Feature
+from weft.internals.training import COMPILED_MODEL
+
+# The four patterns share their modules. A name that one of those imports at its top therefore belongs to SPLITTING.
+FSDP = "torch.distributed.fsdp._fully_shard"
+UNSPLIT = "use a pattern that does not split the model, such as allreduce"
+
+#: What all mesh axes share: deferred initialization, process groups and the modules that they import.
+SPLITTING = Feature(
+    "Splitting a model",
+    {
+        **COMPILED_MODEL,
+        "torch:UntypedStorage": "_cdata",
+        "torch:ops.aten": "_fused_rms_norm _local_scalar_dense _log_softmax_backward_data _to_copy",
+        "torch._C": "_storage_Use_Count",
+        "torch._C._distributed_c10d": "HashStore _create_work_from_future _resolve_process_group",
+        "torch._subclasses.fake_tensor": "is_fake",
+        "torch.distributed:Backend": "_plugins",
+        "torch.distributed.distributed_c10d": "_abort_process_group",
+        "torch.distributed.distributed_c10d:_world": "pg_names",
+        "torch.distributed._functional_collectives:AsyncCollectiveTensor": "trigger_wait",
+        "torch.distributed.tensor:DTensor": "_local_tensor",
+        "torch.distributed.tensor:DTensor._op_dispatcher": "_custom_op_handlers",
+        "torch.distributed.tensor.parallel.loss": "customized_loss_ops",
+    },
+    alternative=UNSPLIT,
+)
+
+#: Older versions of torch do not ask a Python process group to create its own subgroups.
+SEVERAL_AXES = Feature("A mesh with several axes", {}, since="2.13", alternative="use one axis")
+
+#: The functions through which FSDP and DTensor communicate, which ``nccl_groups`` wraps.
+COLLECTIVES = {
+    "torch.distributed._functional_collectives": "_resolve_group all_gather_single all_reduce reduce_scatter_single",
+    "torch.distributed.tensor.placement_types": "shard_dim_alltoall",
+}
+
+SHARDING = Feature(
+    "Sharding",
+    {
+        **COLLECTIVES,
+        "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
+        "torch.distributed.fsdp._common_utils": "collect_grad_tensors",
+        "torch.distributed.fsdp:fully_shard": "_is_fsdp_managed_module",
+        f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _module_info _unsharded_param "
+        "init_dtype_attrs init_unsharded_param sharded_param unsharded_param",
+        f"{FSDP}._fsdp_param:ParamModuleInfo": "module param_name",
+        f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
+        f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_post_forward_indices _register_post_backward_hook "
+        "_reshard_after_forward comm_ctx fsdp_params is_unsharded post_backward pre_forward reshard unshard "
+        "wait_for_unshard",
+        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _lazy_init _register_root_post_backward_final_callback "
+        "_training_state",
+        f"{FSDP}._fsdp_common": "TrainingState",
+        "torch.nn.utils.clip_grad": "_get_total_norm",
+    },
+    since="2.13",
+    alternative=UNSPLIT,
+)
+
+TENSOR_PARALLELISM = Feature(
+    "Tensor parallelism",
+    {
+        **COLLECTIVES,
+        "torch._dynamo:config": "automatic_dynamic_shapes",
+        "torch._functorch._aot_autograd.runtime_wrappers:AOTDispatchAutograd": "process_runtime_tangent",
+        "torch._functorch._aot_autograd.schemas:SubclassCreationMeta": "original_subclass_type",
+        "torch.distributed.tensor.debug": "_clear_sharding_prop_cache",
+    },
+    since="2.13",
+    alternative=UNSPLIT,
+)
+
+PIPELINING = Feature(
+    "Pipeline parallelism",
+    {
+        "torch:Tensor": "_is_view",
+        "torch.distributed.pipelining._backward": "construct_reverse_graph reverse_closure stage_backward_input "
+        "stage_backward_weight",
+        "torch.nn:Module": "_call_impl",
+        "torch.nn.modules.batchnorm": "_BatchNorm",
+        "torch.overrides": "_get_current_function_mode _pop_mode_temporarily",
+    },
+    alternative=UNSPLIT,
+)

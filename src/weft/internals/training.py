@@ -1,0 +1,72 @@
+"""The private names of torch behind the training loop and its options."""
+
+from weft.internals.feature import Feature
+
+TRAINING = Feature(
+    "Training",
+    {
+        "torch": "_foreach_add _foreach_add_ _foreach_copy_ _foreach_div_ _foreach_mul _foreach_mul_ _foreach_norm "
+        "_foreach_sub _foreach_sub_ _foreach_zero_",
+        "torch:Tensor": "_backward_hooks _base _indices _post_accumulate_grad_hooks _values _version",
+        "torch:ops.aten": "_unsafe_view",
+        "torch._C": "DisableTorchFunction _current_autograd_node",
+        "torch._C._autograd": "_get_sequence_nr",
+        "torch._C:_functions.AccumulateGrad": "_sequence_nr variable",
+        "torch._ops": "OpOverload",
+        "torch._ops:OpOverload": "_schema overloadpacket",
+        "torch.autograd:Variable._execution_engine": "queue_callback",
+        "torch.nn:Module": "_apply _backward_hooks _backward_pre_hooks _buffers _forward_hooks _forward_pre_hooks "
+        "_modules _non_persistent_buffers_set _parameters",
+        "torch.nn:Module.state_dict": "_metadata",
+        "torch.nn.modules.batchnorm": "_NormBase",
+        "torch.nn.modules.dropout": "_DropoutNd",
+        "torch.nn.modules.module": "_EXTRA_STATE_KEY_SUFFIX",
+        "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
+        "torch.optim.lr_scheduler:ChainedScheduler": "_schedulers",
+        "torch.optim.lr_scheduler:SequentialLR": "_schedulers",
+        "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
+        "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
+        "torch.utils._pytree": "KeyPath tree_flatten tree_leaves tree_leaves_with_path tree_map tree_map_only "
+        "tree_map_with_path tree_unflatten",
+    },
+)
+
+#: The names that reveal a model which the user has compiled.
+COMPILED_MODEL = {"torch._dynamo.eval_frame:OptimizedModule": "_orig_mod", "torch.nn:Module": "_compiled_call_impl"}
+
+RECOMPUTE = Feature("recompute=true", COMPILED_MODEL, alternative="remove the option")
+
+COMPILE = Feature(
+    "compile=true",
+    {
+        **COMPILED_MODEL,
+        "torch._dynamo:config": "accumulated_recompile_limit",
+        "torch._dynamo.eval_frame:_stance": "stance",
+        "torch._inductor.config": "fallback_random",
+        "torch._inductor.cpp_builder": "get_cpp_compiler",
+        "torch._C:_dynamo.eval_frame": "_set_lru_cache",
+    },
+    since="2.13",
+    alternative="remove the option",
+)
+
+#: Without these, each worker loads its own batches, with the same result.
+LOADERS = Feature(
+    "Loading in other processes",
+    {
+        "torch._C": "_remove_worker_pids",
+        "torch.utils.data._utils.worker": "_worker_info",
+        "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_shutdown _workers",
+    },
+)
+
+#: Weft sets these only to silence a warning, or leaves them out of checkpoints. No result depends on them, so they are
+#: never required.
+OPTIMIZER_FLAGS = Feature(
+    "Silencing optimizer warnings",
+    {
+        "torch.optim:Optimizer": "_warned_capturable_if_run_uncaptured",
+        "torch.optim:SGD": "_need_device_dtype_check_for_fused",
+        "torch.optim.lr_scheduler:LRScheduler": "_opt_called",
+    },
+)
