@@ -53,13 +53,21 @@ test-full: install
 test-flower: .venv-flower/.installed
 	.venv-flower/bin/pytest --tier unit,smoke,full,soak $(or $(TESTS),tests/cli tests/test_flower.py tests/gpus/test_examples.py::test_the_flower_example)
 
-# Install the wheel with the newest dependencies that resolve for PYTHON, and train the README's task with it.
-.PHONY: test-latest
-test-latest:
-	$(PYTHON) -m venv --clear .venv-latest
-	.venv-latest/bin/python -I -m pip wheel --no-deps --wheel-dir .venv-latest/dist .
-	.venv-latest/bin/python -I -m pip install .venv-latest/dist/weft-*.whl
-	env -u PYTHONPATH .venv-latest/bin/python -P tests/support/every_pattern.py
+# Install the wheel in a new environment, and compare its training with a plain loop. test-latest takes the newest
+# dependencies that resolve for PYTHON, and test-oldest the lower bounds in pyproject.toml.
+BOUNDED_EXTRAS := tasks,fast,privacy,sites,tensorboard,prometheus
+PINS_latest := true
+PINS_oldest := $(PYTHON) tests/versions/lower_bounds.py
+
+.PHONY: test-latest test-oldest
+test-latest test-oldest: test-%:
+	$(PYTHON) -m venv --clear .venv-$*
+	$(PINS_$*) > .venv-$*/pins.txt
+	.venv-$*/bin/python -I -m pip wheel --no-deps --wheel-dir .venv-$*/dist .
+	.venv-$*/bin/python -I -m pip install -c .venv-$*/pins.txt .venv-$*/dist/weft-*.whl
+	env -u PYTHONPATH .venv-$*/bin/python -m tests.versions.check required
+	.venv-$*/bin/python -I -m pip install -c .venv-$*/pins.txt "$$(echo .venv-$*/dist/weft-*.whl)[$(BOUNDED_EXTRAS)]"
+	env -u PYTHONPATH .venv-$*/bin/python -m tests.versions.check extras
 
 soak: install
 	$(PYTEST) --tier soak $(TESTS)
@@ -95,5 +103,5 @@ bench: install
 
 # runs/ belongs to the user and is kept.
 clean:
-	rm -rf .venv .venv-docs .venv-flower .venv-latest build dist site .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .venv-docs .venv-flower .venv-latest .venv-oldest build dist site .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support import every_pattern
 
 from weft.patterns.registry import PATTERNS
 
 ROOT = Path(__file__).parents[2]
+REQUIRED_OPTIONS = {"mesh": ["-o", "tensor=2"], "federated": ["-o", "clients=4"]}
 IN_TURN = """
 import json, sys, weft, weft.cli
 
@@ -41,7 +41,8 @@ def test_the_built_wheel_runs_every_pattern(tmp_path: Path) -> None:
     (wheel,) = (tmp_path / "dist").glob("*.whl")
     python("-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", "--target", site, wheel)
     assert (site / "weft" / "py.typed").exists()
-    commands = list(every_pattern.commands("digits-mlp", "--steps", "1", "--json").values())
+    run = ["run", "digits-mlp", "--workers", "2", "--steps", "1", "--json"]
+    commands = [[*run, "--pattern", name, *REQUIRED_OPTIONS.get(name, [])] for name in PATTERNS]
     imported_from, *results = python("-c", IN_TURN, json.dumps(commands)).splitlines()
     assert Path(imported_from).is_relative_to(site)
     assert [json.loads(line)["steps"] for line in results] == [1] * len(PATTERNS)
