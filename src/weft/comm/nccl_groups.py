@@ -69,8 +69,8 @@ def nccl_groups(world: Link, groups: Mapping[tuple[int, ...], Link], admit: Admi
         return
     check_no_default_group()
     # Without a device_id, communicators are created on first use, and each pair of pipeline ranks gets its own stream.
-    # Since 2.16, torch always binds a device, and would guess it from the rank.
-    device = None if is_older("torch", "2.16") else torch.device("cuda", torch.cuda.current_device())
+    # Since 2.15, torch always binds a device, and would guess it from the rank.
+    device = None if is_older("torch", "2.15") else torch.device("cuda", torch.cuda.current_device())
     timeout = watchdog_timeout(world.deadline_s)
     dist.init_process_group(
         "nccl", store=world.new_store(), rank=world.rank, world_size=world.world, timeout=timeout, device_id=device

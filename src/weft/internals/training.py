@@ -40,13 +40,13 @@ COMPILE = Feature(
     "compile=true",
     {
         **COMPILED_MODEL,
-        "torch._dynamo:config": "accumulated_recompile_limit",
+        "torch._dynamo:config": "accumulated_recompile_limit recompile_limit",
         "torch._dynamo.eval_frame:_stance": "stance",
         "torch._inductor.config": "fallback_random",
         "torch._inductor.cpp_builder": "get_cpp_compiler",
         "torch._C:_dynamo.eval_frame": "_set_lru_cache",
     },
-    since="2.13",
+    since="2.10",
     alternative="remove the option",
 )
 

@@ -11,6 +11,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 from weft.errors import Incompatible
+from weft.internals.versions import is_older
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.block_forward import BlockForward, wrap_blocks
 from weft.patterns.training.blocks import find_blocks
@@ -24,7 +25,8 @@ def prepare_blocks(task: Task, model: nn.Module, options: list[str], device: tor
             f"{options[0]}=true applies to each block, but {type(task).__name__}'s model has none. Define "
             "blocks(model) on the task, or remove the option."
         )
-    if "compile" in options and device.type == "cpu" and torch.compiler.get_default_backend() == "inductor":
+    backend = "inductor" if is_older("torch", "2.13") else torch.compiler.get_default_backend()
+    if "compile" in options and device.type == "cpu" and backend == "inductor":
         from torch._inductor.cpp_builder import get_cpp_compiler  # slow to import
 
         try:

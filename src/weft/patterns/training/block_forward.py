@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.checkpoint import checkpoint
 
+from weft.internals.versions import is_older
 from weft.patterns.training.attributes.attribute_state import PLAIN
 from weft.patterns.training.blocks import find_blocks
 from weft.patterns.training.rng_state import preserve_host_rng
@@ -33,8 +34,13 @@ def wrap_blocks(task: Task, model: nn.Module, options: list[str]) -> None:
     compiled = None
     if "compile" in options:
         # Blocks share their graphs if they can. One that reads its own index, as for a key-value cache, cannot.
-        compiled = torch.compile(call, recompile_limit=8 * len(blocks))  # type: ignore[call-overload]
-        torch._dynamo.config.accumulated_recompile_limit += 8 * len(blocks)
+        limit = 8 * len(blocks)
+        if is_older("torch", "2.13"):  # the limit cannot be set for one function
+            torch._dynamo.config.recompile_limit = max(limit, torch._dynamo.config.recompile_limit)
+            compiled = torch.compile(call)
+        else:
+            compiled = torch.compile(call, recompile_limit=limit)  # type: ignore[call-overload]
+        torch._dynamo.config.accumulated_recompile_limit += limit
         torch._inductor.config.fallback_random = True  # dropout samples the same masks as without compilation
         # A recomputation must use the graph of its forward pass, even if a more general one was compiled since.
         torch._C._dynamo.eval_frame._set_lru_cache(False)  # type: ignore[attr-defined]

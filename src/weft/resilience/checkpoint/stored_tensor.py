@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -25,7 +26,13 @@ def bytes_of(tensor: Tensor) -> memoryview:
     """
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.
-    return np.from_dlpack(byte_view(plain)).data
+    array = np.from_dlpack(byte_view(plain))
+    if array.flags.writeable:
+        return array.data
+    # Older versions of NumPy make every such array read-only.
+    memory = (ctypes.c_ubyte * array.nbytes).from_address(array.ctypes.data)
+    vars(memory)["owner"] = array
+    return memoryview(memory).cast("B")
 
 
 class StoredSlice(NamedTuple):
