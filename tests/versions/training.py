@@ -84,7 +84,8 @@ def check_attached(pattern: str) -> str:
 
 
 def check_comparison() -> None:
-    output = shell(f"weft compare {TASK} --workers 2 --patterns allreduce,sharded --steps 4 --rounds 1 --no-checks")
+    options = "--patterns allreduce,sharded --batch 12 --steps 4"
+    output = shell(f"weft compare {TASK} --workers 2 {options} --rounds 1 --no-checks")
     assert ("or newer, but torch" in output) == (TORCH < SPLITS_SINCE), output
 
 
