@@ -7,18 +7,18 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.support.reference import Regression
 
 from weft.clusters.pinned_sources import read_sources
 from weft.config import TaskRef
 from weft.job.task_digest import code_of
 from weft.job.task_source import task_names
-from weft.tasks.digits import DigitsMLP
 from weft.utils.ast_parsing import thread_safe_parsing
 
 READERS = {
     "read_sources": lambda path: read_sources(TaskRef("t", f"{path}:T")),
     "task_names": lambda path: task_names(path.read_text()),
-    "code_of": lambda path: code_of(DigitsMLP()),
+    "code_of": lambda path: code_of(Regression()),
 }
 
 

@@ -16,6 +16,7 @@ from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.facts import Facts
 from weft.storage.run_folder import RunFolder
+from weft.tasks.identity import equivalent_digests
 from weft.utils.run_origin import Origin, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
 
@@ -117,7 +118,8 @@ def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool
         changes.notes.append(f"The run now ends at step {new.steps:,} instead of {old.steps:,}.")
 
     # Any change may affect a step-based scheduler.
-    is_edited = old.code.source_hash not in ("", new.code.source_hash) and new.scheduler.startswith(OPAQUE_SCHEDULERS)
+    is_same_code = old.code.source_hash in ("", *equivalent_digests(new.code.source_hash))
+    is_edited = not is_same_code and new.scheduler.startswith(OPAQUE_SCHEDULERS)
     if new.scheduler and not facts.schedule_metric and (changes.notes or is_edited):
         changes.hyperparameters.append(SCHEDULER)
 

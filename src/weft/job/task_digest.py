@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from weft.clusters.pinned_sources import INSTALLED
 from weft.config import TaskRef
-from weft.tasks import TASKS
+from weft.tasks.identity import identity_of
 from weft.utils.ast_parsing import thread_safe_parsing
 from weft.utils.run_record import CodeVersion, code_version, hash_sources
 
@@ -27,15 +27,19 @@ MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE
 def code_of(task: Task | str, is_script: bool = False) -> str:
     """Return a hash of the source code of ``task``: its class for an instance, or its file for a name.
 
-    The result is an empty string for the name of a built-in task, or if the source cannot be read.
+    For a built-in task, the result is its identity. It is an empty string if the source cannot be read. Compare a
+    stored result with ``equivalent_digests``.
     """
+    identity = "" if is_script else identity_of(task)
+    if identity:
+        return identity
     try:
         if not isinstance(task, str):
             with thread_safe_parsing():
                 text = inspect.getsource(type(task))
         elif is_script:
             text = Path(task).read_text("latin-1")
-        elif task not in TASKS and (path := file_of(task)):
+        elif path := file_of(task):
             text = MAIN.sub("", path.read_text())
         else:
             return ""
@@ -65,6 +69,9 @@ def main_file(task: TaskRef) -> Path | None:
 
 def version_of(task: TaskRef, local_sources: Mapping[str, bytes]) -> CodeVersion:
     """Return the version of a task's code. An installed task has no commit, even if it lies inside a repository."""
+    identity = identity_of(task.target)
+    if identity:
+        return CodeVersion(file=task.target, source_hash=identity)
     path = main_file(task)
     sources = set(local_sources.values())
     if path is not None:

@@ -31,7 +31,7 @@ class Offer(Message, frozen=True, forbid_unknown_fields=False):
 
     version: int
     run: str
-    task: str  # the class name and a digest of its source file
+    task: str  # the class name and a digest of its source file, or the identity of a built-in task
     model: dict[str, TensorInfo]
     options: dict[str, Any]  # of the federated pattern, including the number of rounds
     batch: int

@@ -28,6 +28,7 @@ from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
 from weft.task import KNOWN_GOALS, Parameters, Task, goals_of
+from weft.tasks.identity import identity_of
 
 
 def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
@@ -52,7 +53,10 @@ def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
 
 
 def describe_task(task: Task) -> str:
-    """Return the task's class name and a digest of the file that defines it, ignoring trailing whitespace."""
+    """Return a built-in task's identity, or else the class name and a digest of its file without trailing spaces."""
+    identity = identity_of(task)
+    if identity:
+        return identity
     try:
         text = Path(inspect.getfile(type(task))).read_text("utf-8-sig", "replace")
     except (OSError, TypeError):

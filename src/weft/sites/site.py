@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -39,6 +38,7 @@ from weft.sites.messages import (
     Train,
     Update,
 )
+from weft.sites.reply_digests import request_digests, run_digests
 from weft.sites.server_model import describe_task
 from weft.sites.site_data import load_site_data
 from weft.sites.site_file import SiteFile
@@ -155,7 +155,7 @@ class Site:
         if offer.task != self.task_name:
             raise Refused(
                 f"The site's task ({self.task_name}) differs from the server's ({offer.task}). Both need the same "
-                "task file, and for a built-in task the same version of Weft."
+                "task file, or versions of Weft in which the built-in task is the same."
             )
         try:
             pattern = construct(Federated, offer.options, "the server's pattern")
@@ -188,7 +188,7 @@ class Site:
     def _last_reply(self) -> StoredReply | None:
         """Return the stored update if it belongs to the current run."""
         last = self.state.last_reply
-        return last if last and self.trainer and last.run == self.trainer.run_digest else None
+        return last if last and self.trainer and last.run in run_digests(self.trainer) else None
 
     def _log_receipt(self, receipt: Receipt) -> None:
         last = self._last_reply()
@@ -223,10 +223,8 @@ class Site:
 
     def _update(self, trainer: SiteTrainer, request: Train) -> Update:
         """Train for one round. A repeated request gets the stored update, so that it spends no further privacy."""
-        same = (request.round, request.options, request.tensors, trainer.shares_loss, trainer.examples, trainer.samples)
-        digest = hashlib.sha256(messages.encode(same)).digest()
         last = self._last_reply()
-        if last is not None and last.request == digest and last.update.tensors:
+        if last is not None and _answers(last, trainer, request):
             self.log(f"round {self._round}: sending the stored update again")
             self._receipt_of = b""
             return last.update
@@ -242,7 +240,9 @@ class Site:
                 )
             self._charge(trainer, trainer.mechanism)
         update, residuals = trainer.train(request, last.residuals if last else b"")
-        self.state.store(StoredReply(trainer.run_digest, digest, update, residuals, unused))
+        run_digest = next(run_digests(trainer))
+        request_digest = next(request_digests(trainer, request))
+        self.state.store(StoredReply(run_digest, request_digest, update, residuals, unused))
 
         outcome = f"trained for {trainer.steps} steps" if update.tensors else f"no update. {trainer.why_diverged}"
         if trainer.mechanism is not None:
@@ -279,3 +279,10 @@ class Site:
             details |= self._masking.details
         details.pop("round", None)
         return details | ({"epsilon": answer.epsilon} if answer.epsilon else {})
+
+
+def _answers(reply: StoredReply, trainer: SiteTrainer, request: Train) -> bool:
+    """Return True if ``reply`` holds the update for ``request``."""
+    if reply.update.round != request.round or not reply.update.tensors:
+        return False
+    return reply.request in request_digests(trainer, request)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import functools
-import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-import msgspec
 import numpy as np
 import safetensors.torch
 import torch
@@ -46,7 +44,7 @@ from weft.patterns.training.running_buffers import ModelBuffers
 from weft.patterns.training.task_device import build_model
 from weft.privacy.accounting import Mechanism
 from weft.sites import encodings
-from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update, encode
+from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update
 from weft.sites.metrics import SharedMetrics
 from weft.sites.server_model import describe_layers, describe_model
 from weft.sites.site_data import SiteData, load_site_data
@@ -213,13 +211,6 @@ class SiteTrainer:
                 yield f"Sharing {metric} sends all {self.metrics.size(metric):,} sums and counts of {', '.join(sums)}."
         if 0 < self.pattern.secure.threshold < MIN_SECURE_CLIENTS and self.file.secure_threshold is None:
             yield "A secure sum may have only two sites, which can read each other's update. Set secure_threshold."
-
-    @functools.cached_property
-    def run_digest(self) -> str:
-        """A digest of the offer in the form of protocol 1, so that stored residuals outlast an upgrade."""
-        offer = msgspec.to_builtins(self.offer) | {"version": 1}
-        del offer["encodings"]
-        return hashlib.sha256(encode((offer, self.withheld))).hexdigest()
 
     @property
     def shares_loss(self) -> bool:

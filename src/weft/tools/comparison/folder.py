@@ -15,6 +15,7 @@ from weft.errors import RunFolderError
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import RunFolder
+from weft.tasks.identity import equivalent_digests
 from weft.tools.comparison.results import Comparison
 
 SAVED, PAGE = "comparison.json", "comparison.html"
@@ -53,7 +54,7 @@ def open_folder(
     }
     now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
     was, now = was | before.settings, now | dict(settings)
-    if before.task == task and before.code != code:
+    if before.task == task and before.code not in equivalent_digests(code):
         raise RunFolderError(
             f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
             "comparable with the saved ones. Choose another --run-dir."

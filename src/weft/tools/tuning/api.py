@@ -25,6 +25,7 @@ from weft.report.audience import progress_console
 from weft.report.notebook import in_notebook
 from weft.report.trackers import check_installed, parse_trackers
 from weft.scripts.launch.trials import is_script
+from weft.tasks.identity import equivalent_digests
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import Definition, StudyRequest
 from weft.tools.tuning.importance import importance
@@ -264,7 +265,7 @@ def _join(storage: Storage, own: Definition, request: StudyRequest, changes: Map
     with storage.locked():
         saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))
         request.check_same(saved.request, storage.shown)
-        if code != saved.code:
+        if saved.code not in equivalent_digests(code):
             raise ConfigError(
                 f"The code of {saved.request.task} has changed since the study {storage.shown} began. New trials "
                 "would not be comparable with the earlier ones. Restore the code, or choose another --study."
