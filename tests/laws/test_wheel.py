@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import json
 import os
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import weft
 from weft.patterns.registry import PATTERNS
 
 ROOT = Path(__file__).parents[2]
@@ -41,6 +43,7 @@ def test_the_built_wheel_runs_every_pattern(tmp_path: Path) -> None:
     (wheel,) = (tmp_path / "dist").glob("*.whl")
     python("-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", "--target", site, wheel)
     assert (site / "weft" / "py.typed").exists()
+    assert [each.version for each in importlib.metadata.distributions(path=[str(site)])] == [weft.__version__]
     run = ["run", "digits-mlp", "--workers", "2", "--steps", "1", "--json"]
     commands = [[*run, "--pattern", name, *REQUIRED_OPTIONS.get(name, [])] for name in PATTERNS]
     imported_from, *results = python("-c", IN_TURN, json.dumps(commands)).splitlines()

@@ -1,0 +1,68 @@
+"""Runs that a release stopped open, and resume to the parameters that the release itself reached."""
+
+import json
+import os
+
+import pytest
+from safetensors.torch import load_file
+from tests.compatibility import cases
+from tests.compatibility.stored import RELEASES, TOLERANCE, expected_file, releases_with, restore
+from tests.support.command_line import weft_command
+from tests.support.reference import distance
+
+import weft
+from weft.events import read_events
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("default_split")]
+
+#: One run per format and kind of checkpoint file: format 1, slices and frozen weights.
+ON_EVERY_COMMIT = {
+    ("0.1.0-8b96ea8", "allreduce"): pytest.mark.smoke,
+    ("0.1.0-24115124", "sharded"): pytest.mark.ci,
+    ("0.1.0-24115124", "frozen"): pytest.mark.smoke,
+}
+RUNS = [
+    pytest.param(path.parent.name, case, marks=ON_EVERY_COMMIT.get((path.parent.name, case), ()))
+    for case in (*cases.PATTERN_OPTIONS, "frozen")
+    for path in sorted(RELEASES.glob(f"*/{case}"))
+]
+
+
+def check_resumed(events_file, stored_run):
+    """Check that the stored events were kept, and that training continued from the stored checkpoint."""
+    stored_lines = (stored_run / "events.jsonl").read_text().splitlines()
+    stored_kinds = [json.loads(line)["kind"] for line in stored_lines]
+    events = list(read_events(events_file))
+    assert [event.kind for event in events[: len(stored_kinds)]] == stored_kinds
+
+    # A run that started over would reach the same parameters.
+    stored_step = max(int(path.name.removeprefix("step-")) for path in stored_run.glob("checkpoints/step-*"))
+    trained = [event.values["first"] for event in events[len(stored_kinds) :] if event.kind == "ticks"]
+    assert min(trained) == stored_step + 1
+
+
+def check_parameters(run, release, case, folder):
+    weft_command("export", run, "--output", "final.safetensors", cwd=folder, check=True)
+    expected = load_file(expected_file(release, f"{case}.safetensors"))
+    assert distance(load_file(folder / "final.safetensors"), expected) <= TOLERANCE
+
+
+@pytest.mark.parametrize(("release", "case"), RUNS)
+def test_a_stored_run_opens_and_resumes(tmp_path, release, case):
+    run = restore(release, case, tmp_path)
+    for command in (["ckpt", "verify"], ["report"], ["resume"]):
+        weft_command(*command, str(run), check=True)
+    check_resumed(run / "events.jsonl", RELEASES / release / case)
+    check_parameters(str(run), release, case, tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with("bucket", {"0.1.0-24115124": "ci"}))
+def test_repeating_the_call_continues_a_run_in_a_bucket(tmp_path, s3, release):
+    bucket = restore(release, "bucket", tmp_path)
+    for path in filter(os.path.isfile, bucket.rglob("*")):
+        s3.put(path.relative_to(bucket).as_posix(), path.read_bytes())
+    url = f"{s3.url}/run"
+    weft.run(run_dir=url, **cases.DIGITS_RUN)
+    (tmp_path / "events.jsonl").write_bytes(s3.get("run/events.jsonl"))
+    check_resumed(tmp_path / "events.jsonl", bucket / "run")
+    check_parameters(url, release, "bucket", tmp_path)

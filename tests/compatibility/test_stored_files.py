@@ -1,0 +1,33 @@
+"""The stored files cover every released format, and reveal nothing about the machine that recorded them."""
+
+import re
+
+import pytest
+from tests.compatibility.stored import RELEASES
+
+#: A path outside the neutral /home/user, a URL, or a host name in a study or in the lease of a bucket.
+LOCAL_NAME = re.compile(
+    rb"""(?<![\w.])/(home/(?!user/)|(root|tmp|work|opt|mnt|var|Users)/)[\w/.-]*
+    | https?://[\w.-]+
+    | (process\ \d+\ on\ |"host":\ ?")(?!host")[\w.-]+""",
+    re.VERBOSE,
+)
+
+
+def test_no_stored_file_names_a_machine():
+    files = [path for path in RELEASES.rglob("*") if path.is_file()]
+    matches = {str(path.relative_to(RELEASES)): LOCAL_NAME.search(path.read_bytes()) for path in files}
+    assert {name: match[0] for name, match in matches.items() if match} == {}
+
+
+@pytest.mark.parametrize(
+    ("files", "content"),
+    [
+        ("0.1.0-8b96ea8/allreduce/checkpoints/*/manifest.json", b'"weft_checkpoint": 1'),
+        ("0.1.0-24115124/sharded/checkpoints/*/manifest.json", b'"weft_checkpoint": 2'),
+        ("0.1.0-24115124/frozen/checkpoints/frozen/*.safetensors", b"0.weight"),
+    ],
+)
+def test_the_runs_of_every_commit_have_the_intended_format(files, content):
+    (path,) = RELEASES.glob(files)
+    assert content in path.read_bytes()
