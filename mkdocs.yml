@@ -111,6 +111,7 @@ nav:
   - Reference:
       - Options: options.md
       - API: api.md
+      - Compatibility and upgrades: compatibility.md
       - Benchmarks: benchmarks.md
       - Adding a pattern: add_a_pattern.md
       - Design notes: design.md
