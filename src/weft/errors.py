@@ -5,6 +5,7 @@ WeftError                     the base class; ``code`` is the exit status of the
 │   ├── UnknownName           an unknown task, pattern, option or value; suggests the closest match
 │   ├── UnknownArgument       an unexpected keyword argument (also a TypeError)
 │   └── Incompatible          settings that cannot be combined
+│       └── OutdatedLibrary   a feature needs a newer version of torch or another library
 ├── TaskError                 the user's task misbehaved or returned an invalid value
 ├── DataError                 the data cannot be read or split as requested
 ├── RunFolderError            a folder is not a run, or the run cannot be used as requested
@@ -96,6 +97,10 @@ class UnknownArgument(ConfigError, TypeError):
 
 
 class Incompatible(ConfigError):
+    pass
+
+
+class OutdatedLibrary(Incompatible):
     pass
 
 

@@ -16,6 +16,7 @@ import weft
 from weft.errors import Incompatible
 from weft.internals.feature import Feature
 from weft.internals.training import LOADERS
+from weft.tools.doctor.checks import Examiner
 
 LIBRARY = """
 __version__ = "1.10.0.dev20260101+cpu"
@@ -105,6 +106,13 @@ def test_an_old_torch_is_rejected_before_the_run_starts(tmp_path, monkeypatch, p
     with pytest.raises(Incompatible, match=r"needs torch 2\.\d+ or newer, but torch 2\.9\.1 is installed"):
         weft.run(Regression(), pattern, workers=4, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_the_doctor_skips_a_pattern_that_needs_a_newer_torch(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.9.1")
+    examiner = Examiner({}, findings := [], insecure=False, timeout_s=60, on_begin=lambda name: None)
+    examiner.check("sharded", lambda: examiner.train("sharded", 2, "cpu"), remedy="")
+    assert [(each.status, "torch 2.9.1" in each.detail) for each in findings] == [("skipped", True)]
 
 
 def test_workers_load_their_own_batches_without_the_names_of_loaders(monkeypatch):

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from weft.errors import Incompatible
+from weft.errors import Incompatible, OutdatedLibrary
 from weft.internals.lookup import has_name
 from weft.internals.versions import installed_version, is_older
 
@@ -40,9 +40,9 @@ class Feature:
         return bool(self.since) and is_older(self.library, self.since)
 
     def check_version(self) -> None:
-        """Raise Incompatible if the library is too old. The launcher can call this, because it imports nothing."""
+        """Raise OutdatedLibrary if the library is too old. This imports nothing, so the launcher can call it."""
         if self.is_too_old:
-            raise Incompatible(
+            raise OutdatedLibrary(
                 f"{self.title} needs {self.library} {self.since} or newer, but {self.library} "
                 f"{installed_version(self.library)} is installed. Upgrade {self.library}.{self._otherwise}"
             )

@@ -25,7 +25,7 @@ from weft.clusters.ssh import Hosts
 from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config, TaskRef
 from weft.driver import make_config, start
-from weft.errors import ConfigError, Incompatible, Interrupted, WeftError
+from weft.errors import ConfigError, Incompatible, Interrupted, OutdatedLibrary, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.patterns.tolerances import TOLERANCES
 from weft.report.exporters import Observer
@@ -140,6 +140,8 @@ class Examiner(Observer):
                 found = examine()
         except Interrupted as error:  # its message is about a run, whose folder is gone
             raise Interrupted("Stopped before all checks had run.") from error
+        except OutdatedLibrary as error:
+            found = Finding("skipped", error.message)
         except Exception as error:
             self.close()
             why = one_line(error.message if isinstance(error, WeftError) else f"{type(error).__name__}: {error}")
