@@ -207,7 +207,7 @@ def test_bad_arguments_are_refused_before_anything_is_sent() -> None:
 
 def test_what_torch_cannot_add_breaks_the_link_for_all() -> None:
     def fn(link: Link) -> str:
-        with pytest.raises(RuntimeError):
+        with pytest.raises((RuntimeError, TypeError)):  # depends on the version of torch
             link.all_reduce([torch.ones(3, dtype=torch.complex64)], "max")
         with pytest.raises(CommError) as caught:
             link.barrier()
