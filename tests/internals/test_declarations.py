@@ -24,6 +24,8 @@ TEXT = {"_as", "_backward", "_hooks", "_implementation", "_s", "_step", "_syscon
 TEXT |= {"_compile", "_scaled_dot_product_", "_reduced_precision_reduction"}
 #: Names of Weft that one module reads on the instances of another.
 OWN = {"_heard"}
+#: Names that only select the wording of a message.
+WORDING = {"_fsdp_flattened", "_is_flat_param"}
 DECLARED = {
     (owner.partition(":")[0], part)
     for feature in FEATURES.values()
@@ -73,7 +75,7 @@ def undeclared(source: str, inherited: frozenset[str] = frozenset()) -> set[str]
     """
     nodes = [node for node in ast.walk(ast.parse(source)) if type(node) in NODE_TYPES]
     declared = {name for _, name in DECLARED}
-    known = {*defined_names(nodes), *declared, *PYTHON, *OWN}
+    known = {*defined_names(nodes), *declared, *PYTHON, *OWN, *WORDING}
     imported = {}
     found = set()
     for node in nodes:
@@ -127,7 +129,7 @@ def test_the_scan_finds_private_names(source, expected):
 
 @pytest.mark.usefixtures("small_heap")
 def test_every_private_name_is_declared():
-    paths = [path for path in SOURCE.rglob("*.py") if not {"internals", "ddp"} & {*path.parts}]
+    paths = [path for path in SOURCE.rglob("*.py") if path.parent.name != "internals"]
     sources = {str(path.relative_to(SOURCE)): path.read_text() for path in paths}
     inherited = frozenset(
         re.findall(r"(?:def |self\.(?=\w+(?:[:,][^=\n]+)? =)|^    )(_\w+)", "\n".join(sources.values()), re.M)

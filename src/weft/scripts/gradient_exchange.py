@@ -28,7 +28,7 @@ def gradient_exchange(replica: ScriptModel, facts: Facts) -> GradientAllReduce:
     if not (why := pattern.why_not_overlapped(facts, config, link.transport)):
         if pattern.compress != NONE:
             return RevertibleAllReduce(replica, pattern.compress)
-        return OverlappedAllReduce(replica, link)
+        return RepeatableAllReduce(replica, link)
     if pattern.overlap == "on":
         raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
     return GradientAllReduce(replica, link, compress=pattern.compress)
@@ -68,7 +68,41 @@ def restore_codec_state(exchange: GradientAllReduce, state: list[dict[str, Any]]
         exchange.saved = list(state)
 
 
-class RevertibleAllReduce(OverlappedAllReduce):
+class RepeatableAllReduce(OverlappedAllReduce):
+    """An overlapped all-reduce that runs again if any worker's gradient has changed after its bucket was sent.
+
+    That happens when reentrant checkpointing accumulates a gradient more often than it did in earlier steps.
+    """
+
+    _is_outdated = False
+
+    @torch.no_grad()
+    def add(self, name: str, gradient: Tensor | None) -> None:
+        """Pass a dense parameter's gradient to the sender, or zeros if it has none."""
+        sender = self.sender
+        bucket = sender.bucket_of[name]
+        if bucket < sender.num_sent:
+            self._is_outdated = True
+            sender.num_early = min(sender.num_early, bucket)
+        else:
+            sender.add(name, torch.zeros(()) if gradient is None else gradient.to_dense())
+
+    def gradients(self, update: Update) -> Update:
+        # A script reports no loss, so the flag takes its place in the exchange and costs no collective.
+        report = self.replica.report
+        report.losses = [float(self._is_outdated)]
+        self._is_outdated = False
+        mean = super().gradients(update)
+        if any(report.losses):
+            self._revert()
+            mean = super().gradients(update)
+        return mean
+
+    def _revert(self) -> None:
+        """Undo the effect of the current exchange on later ones."""
+
+
+class RevertibleAllReduce(RepeatableAllReduce):
     """An overlapped, compressed all-reduce that keeps a copy of the codec's state from before each exchange.
 
     The copy is needed because the first buckets are encoded before it is known whether a later one overflows.
@@ -87,7 +121,10 @@ class RevertibleAllReduce(OverlappedAllReduce):
         is_unfinished = bool(self.sender.started)
         self.sender.watch()
         if is_unfinished:
-            self.flat.restore(*self.saved)
+            self._revert()
+
+    def _revert(self) -> None:
+        self.flat.restore(*self.saved)
 
     def _save(self) -> None:
         self.saved.clear()  # frees the previous copy first
@@ -98,7 +135,7 @@ class RevertibleAllReduce(OverlappedAllReduce):
         self._overflows = overflows
         mean = self.gradients(update)
         if overflows:
-            self.flat.restore(*self.saved)
+            self._revert()
             return None
         self._save()
         return mean

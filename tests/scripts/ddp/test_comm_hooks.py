@@ -4,6 +4,7 @@ import pytest
 from tests.support.ddp_scripts import source
 from tests.support.reference import distance
 from tests.support.script_workers import from_source, on_workers, warnings_in
+from torch.nn.parallel import DistributedDataParallel
 
 from weft.errors import DeadlineExceeded, Incompatible
 from weft.events import read_events
@@ -238,6 +239,15 @@ def test_an_obstacle_is_a_warning_by_default_and_an_error_with_settings(tmp_path
     script = source(**OBSTACLES[said], after="raise AssertionError('the first step has passed')")
     with pytest.raises(Incompatible, match=f"{said}.*cannot apply localsgd every=2"):
         on_workers(from_source(script), tmp_path / "local", 2, "localsgd every=2")
+
+
+def test_manual_finalization_is_left_to_torch(tmp_path):
+    if not hasattr(DistributedDataParallel, "finalize_backward"):
+        pytest.skip("needs a newer torch")
+    wrap = "DDP(net); model.require_manual_backward_finalization = True"
+    found, expected = both(tmp_path, workers=2, wrap=wrap, step="model.finalize_backward(); optimizer.step()")
+    assert distance(found[0], expected[0]) < 1e-12
+    assert ["backward pass manually" in text for text in warnings_in(tmp_path)] == [True]
 
 
 def test_a_parameter_that_is_unfrozen_later_is_reported(tmp_path):

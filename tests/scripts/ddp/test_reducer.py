@@ -39,9 +39,16 @@ class ShuffledLayers(nn.ModuleList):
         return x
 
 
-def make_model(sparse=False, unused=False, shuffled=False):
+class CheckpointedLinear(nn.Linear):
+    def forward(self, x):
+        return checkpoint(super().forward, x, use_reentrant=True)
+
+
+def make_model(sparse=False, unused=False, shuffled=False, checkpointed=False):
     torch.manual_seed(0)
     body = [ShuffledLayers(nn.Linear(8, 8) for _ in range(4))] if shuffled else []
+    if checkpointed:
+        body.append(CheckpointedLinear(8, 8))
     return nn.Sequential(nn.Linear(3, 8), *body, Head(sparse, unused)).double()
 
 
@@ -115,6 +122,10 @@ def wrap_each_layer(model):
     return nn.Sequential(*(DDP(layer, find_unused_parameters=True) for layer in model))
 
 
+def wrap_each_layer_without_search(model):
+    return nn.Sequential(*map(DDP, model))
+
+
 ALLREDUCE = "allreduce overlap=off"
 CASES = {
     "sparse without errors": (ALLREDUCE, {"sparse": True}, DDP, without_errors),
@@ -130,6 +141,12 @@ CASES = {
     "static graph, frozen": (ALLREDUCE, {}, wrap_static, fail_with_a_frozen_head),
     "changing order": (ALLREDUCE, {"shuffled": True}, DDP, repeat_both_passes),
     "two wrappers": (ALLREDUCE, {"unused": True}, wrap_each_layer, repeat_both_passes),
+    "three wrappers, reentrant": (
+        ALLREDUCE,
+        {"checkpointed": True},
+        wrap_each_layer_without_search,
+        repeat_both_passes,
+    ),
     "retained graph": (ALLREDUCE, {}, DDP, repeat_interrupted_backward),
     "microbatches": (ALLREDUCE, {}, DDP, split_after_an_early_error),
 }
@@ -153,21 +170,6 @@ def test_one_worker_retries(tmp_path, pattern, options, wrap, retry):
 
     assert_matches_one_process(on_workers(script, tmp_path, 2, pattern), model)
     assert warnings_in(tmp_path) == []
-
-
-def test_warns_if_backward_fails_after_averaging(tmp_path):
-    class Checkpointed(nn.Linear):
-        def forward(self, x):
-            return checkpoint(super().forward, x, use_reentrant=True)
-
-    def script():
-        init_process_group()
-        model = nn.Sequential(nn.Linear(3, 3), DDP(Checkpointed(3, 3)))
-        repeat_both_passes(model, model, batch_of(0, 0))
-        make_optimizer(model[1]).step()
-
-    on_workers(script, tmp_path, 2, ALLREDUCE)
-    assert "a retry is correct only if all workers retry" in warnings_in(tmp_path)[0]
 
 
 @pytest.mark.parametrize("static_graph", [False, True])

@@ -1,8 +1,4 @@
-"""The communication hooks through which Weft's exchanges plug into a ``DistributedDataParallel`` wrapper.
-
-torch's reducer decides when gradients are ready, passes them to the hook in buckets, and copies
-the buckets back into ``grad`` after the backward pass.
-"""
+"""The hooks through which Weft's exchanges plug into a ``DistributedDataParallel`` wrapper."""
 
 from __future__ import annotations
 
@@ -13,19 +9,21 @@ from typing import Any
 import msgspec
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import GradBucket, _register_comm_hook
-from torch.autograd import Variable
-from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.codecs.spec import NONE
 from weft.comm.link import Link
-from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.facts import Facts
-from weft.patterns.training.collected_gradients import dense
-from weft.patterns.update import Dense
-from weft.scripts.ddp.reducer import ReducerState, SoloGroup, replace_reducer
-from weft.scripts.gradient_exchange import average, codec_state, gradient_exchange, restore_codec_state
+from weft.patterns.training.collected_gradients import coalesced, collect_gradients
+from weft.patterns.update import Dense, Update
+from weft.scripts.ddp.reducer import GradientWatcher, reduced_parameters
+from weft.scripts.gradient_exchange import (
+    RepeatableAllReduce,
+    average,
+    codec_state,
+    gradient_exchange,
+    restore_codec_state,
+)
 from weft.scripts.periodic_exchange import checksum_of_trained
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_model import ScriptModel
@@ -33,20 +31,14 @@ from weft.scripts.script_model import ScriptModel
 SAMPLES, MIN_COSINE = 4096, 0.999
 
 
-def reduced_parameters(ddp: DistributedDataParallel) -> list[Tensor]:
-    """Return the parameters that a new wrapper synchronizes."""
-    parameters: list[Tensor] = ddp._build_params_for_reducer()[0]
-    return parameters
-
-
 class CommHook:
     """The base class of the hooks. It leaves the gradients unchanged.
 
     Args:
-        on_reduced: Called in the backward pass, after the last bucket.
+        on_due: Called when a backward pass produces its first gradients to synchronize.
 
     Attributes:
-        is_due: Whether the last bucket has arrived in the current backward pass.
+        is_due: Whether the current backward pass has produced gradients to synchronize.
         is_used: Whether the pattern has taken part in any step.
         steps: The number of optimizer steps on the model's parameters.
     """
@@ -54,19 +46,16 @@ class CommHook:
     averages_buffers = True
 
     def __init__(
-        self, ddp: DistributedDataParallel, facts: Facts, link: Link, recorder: Recorder, on_reduced: Callable[[], None]
+        self, ddp: DistributedDataParallel, facts: Facts, link: Link, recorder: Recorder, on_due: Callable[[], None]
     ) -> None:
         self.wrapper = weakref.ref(ddp)
         self.link = link
         self.recorder = recorder
-        self.on_reduced = on_reduced
+        self.on_due = on_due
         self.is_due = self.is_used = False
         self.steps = 0
         self.parameters = {id(p) for p in reduced_parameters(ddp)}
-        self._syncs_buffers = ddp.forward_sync_buffers
-        self.reducer_state = ReducerState()
-        self.solo_group = SoloGroup()
-        self._num_received = 0  # gradients of the current pass
+        self._syncs_buffers = ddp.broadcast_buffers
 
         ignored = {n for n, p in ddp.module.named_parameters() if p.requires_grad and id(p) not in self.parameters}
         averaged = ddp.named_module_buffers if self.averages_buffers and self._syncs_buffers else {}
@@ -76,78 +65,49 @@ class CommHook:
         facts = msgspec.structs.replace(facts, params=params, buffers=buffers)
         self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
         self.start(ddp, facts)
-        self._register(ddp)
-
-    def _replace_reducer(self, ddp: DistributedDataParallel) -> None:
-        replace_reducer(ddp, self.parameters)
-        self._register(ddp)
-
-    def _register(self, ddp: DistributedDataParallel) -> None:
-        ddp.reducer._update_process_group(self.solo_group)
-        # Unlike the wrapper's method, this keeps the hook out of the wrapper's pickles and logs.
-        _register_comm_hook(ddp.reducer, self, type(self).on_bucket)
+        self.watcher = GradientWatcher(ddp, self._on_gradients)
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
         """Create the exchange."""
         raise NotImplementedError
 
-    def on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
-        # In the first pass of a static graph, all buckets have index 0, so is_last() does not work.
-        is_first = self._num_received == 0
-        self._num_received += len(bucket.parameters())
-        is_last = self._num_received == len(self.parameters)
-        result = self.reduce(bucket, is_first, is_last)
-        if is_last:
-            self._num_received = 0
+    def _on_gradients(self, parameters: list[Tensor]) -> None:
+        if not self.is_due:
             self.is_due = True
-            self.on_reduced()
-        return result
-
-    def reduce(self, bucket: GradBucket, is_first: bool, is_last: bool) -> Future[Tensor]:
-        result = Future[Tensor]()
-        result.set_result(bucket.buffer())
-        return result
+            self.on_due()
 
     def before_gradients(self) -> None:
         """Called before each forward pass with gradients and each backward pass, of any model."""
 
-    def before_backward(self, outputs: Any) -> None:
-        self.before_gradients()
-        if (ddp := self.wrapper()) is not None:
-            self.reducer_state.before_backward(ddp, outputs)
-
     def after_backward(self) -> None:
+        """Called after the outermost backward pass, if ``is_due``."""
         self.is_due = False
-        self.reducer_state.after_reduction()
 
     def after_failed_backward(self) -> None:
+        self.watcher.after_failed_backward()
         self.is_due = False
-        self._num_received = 0
-        if (ddp := self.wrapper()) is not None:
-            self.reducer_state.after_failure(ddp, self._replace_reducer)
 
     def after_step(self) -> None:
         """Called after an optimizer has updated any of the model's parameters."""
+        self.watcher.stop_waiting()
         self.steps += 1
 
     def close(self) -> None:
         self.link.close()
 
     def remove(self) -> None:
-        """Close the hook, and give the wrapper a new reducer, because torch cannot unregister a hook."""
+        """Close the hook, and leave the wrapper to torch."""
         self.close()
-        if (ddp := self.wrapper()) is None:
-            return
-        ddp.forward_sync_buffers = self._syncs_buffers
-        replace_reducer(ddp, self.parameters)
+        if (ddp := self.wrapper()) is not None:
+            ddp.broadcast_buffers = self._syncs_buffers
+        self.watcher.remove()
 
 
 class AllReduceHook(CommHook):
     """Averages the gradients. The wrapper still broadcasts the buffers itself.
 
-    The reducer reads a bucket only after the backward pass. Each bucket is therefore returned at once, and all are
-    overwritten with the mean at the end of the pass. Without overlap, nothing is sent before then, so that a worker
-    can retry a failed pass on its own.
+    The gradients are averaged once after the outermost backward pass, so the workers run the same collectives even if
+    their graphs differ. Without overlap, nothing is sent before then, and a worker can retry a failed pass on its own.
 
     A codec's state is committed at the optimizer step. If the script discards the gradients instead, as a GAN does
     with those that the generator's loss leaves in the critic, the state is reverted. That stops once the script
@@ -157,103 +117,58 @@ class AllReduceHook(CommHook):
     averages_buffers = False
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
-        self.group = ddp.process_group
         self.exchange = gradient_exchange(self.replica, facts)
-        self.sender = self.exchange.sender if isinstance(self.exchange, OverlappedAllReduce) else None
-        if self.sender is not None:
-            self.sender.remove_hooks()
-        self._names = {id(p): name for name, p in self.replica.params.items()}
-        self._views: dict[int, tuple[int, dict[str, Tensor]]] = {}  # by bucket, with the address of its buffer
-        self._gradients: dict[str, Tensor] = {}
-        self._sparse: dict[str, tuple[Tensor, Future[Tensor]]] = {}  # this worker's share, and the future mean
-        self._has_averaged = False
+        if isinstance(self.exchange, RepeatableAllReduce):
+            self.exchange.sender.remove_hooks()
+        self._dense_names = {id(p): n for n, p in self.replica.params.items() if n not in self.replica.sparse}
         self._checksum = 0.0  # of the parameters at the latest exchange, unless an optimizer updates them
         self._may_revert = True
-        self._sample: dict[str, Tensor] | None = None  # of the latest mean, if this step has reverted the state
+        self._sample: Tensor | None = None  # of the latest mean, if this step has reverted the state
         self._commit()
 
-    @torch.no_grad()
-    def reduce(self, bucket: GradBucket, is_first: bool, is_last: bool) -> Future[Tensor]:
-        if is_first:
-            self._gradients = {}
-            self._sparse = {}
-            self._has_averaged = False
-            if self.replica.before_last_backward is not None:
-                self.replica.before_last_backward()
-        if bucket.buffer().is_sparse:
-            result = self._collect_sparse(bucket)
-        else:
-            self._collect_dense(bucket)
-            result = super().reduce(bucket, is_first, is_last)
-        if is_last:
-            ddp = self.wrapper()
-            if ddp is not None and self.reducer_state.is_recording(ddp):  # the pass has already ended
-                self._average()
-            else:  # the reducer queues its own callback, which reads the buckets, after this one
-                Variable._execution_engine.queue_callback(self._average)
-        return result
-
-    def _collect_sparse(self, bucket: GradBucket) -> Future[Tensor]:
-        name = self._names[id(bucket.parameters()[0])]
-        # Dividing in place would change other gradients, with which the values may share their memory.
-        share = bucket.buffer() / self.group.size()
-        result = Future[Tensor]()
-        self._sparse[name] = share, result
-        return result
-
-    def _collect_dense(self, bucket: GradBucket) -> None:
-        gradients = self._views_of(bucket)
-        self._gradients |= gradients
-        if self.sender is not None:
-            for name, gradient in gradients.items():
-                self.sender.add(name, gradient)
-
-    def _views_of(self, bucket: GradBucket) -> dict[str, Tensor]:
-        address = bucket.buffer().data_ptr()
-        if self._views.get(bucket.index(), (None,))[0] != address:  # the reducer rebuilds its buckets after one step
-            pairs = zip(bucket.parameters(), bucket.gradients(), strict=True)
-            self._views[bucket.index()] = address, {self._names[id(p)]: laid_out_like(p, view) for p, view in pairs}
-        return self._views[bucket.index()][1]
+    def _on_gradients(self, parameters: list[Tensor]) -> None:
+        if not self.is_due and self.replica.before_last_backward is not None:
+            self.replica.before_last_backward()
+        super()._on_gradients(parameters)
+        # The exchange learns which buckets it can send early. It must not learn from the first pass, in which the
+        # reducer may report parameters as unused before it is bypassed.
+        if self.is_used and isinstance(self.exchange, RepeatableAllReduce):
+            for parameter in parameters:
+                if id(parameter) in self._dense_names:
+                    self.exchange.add(self._dense_names[id(parameter)], parameter.grad)
 
     @torch.no_grad()
-    def _average(self) -> None:
-        # Sort by name, because workers may order their buckets differently.
-        sparse = [self._sparse.pop(name) for name in sorted(self._sparse)]
-        tensors = [share for share, _ in sparse] + self.solo_group.deferred
-        self.solo_group.deferred = []
-        works = [torch.distributed.all_reduce(each, group=self.group, async_op=True) for each in tensors]
-        self._average_dense()
-        for work in works:
-            work.wait()
-        for mean, result in sparse:
-            result.set_result(mean)
-        self._has_averaged = True
-
-    def after_failed_backward(self) -> None:
-        if self.is_due and self._has_averaged:
-            self.recorder.warn(
-                "A backward pass failed after a model's gradients were averaged, so a retry is correct only if all "
-                "workers retry. If the model uses activation checkpointing, set use_reentrant=False.",
-                on_any_rank=True,
-            )
-        super().after_failed_backward()
-
-    def _average_dense(self) -> None:
+    def after_backward(self) -> None:
+        super().after_backward()
         replica = self.replica
-        own = replica.no_gradients()
-        own.entries.update({n: Dense(g) for n, g in self._gradients.items() if replica.params[n].grad is not None})
+        own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
         mean = average(self.exchange, own)
         self.is_used = True
-        if mean is None:
+        if mean is None:  # a gradient has overflowed, and ``own`` is filled with NaN
+            self._store(own)
             return
+        self._store(mean)
         replica.step += 1
-        if mean.entries:
-            sources = [dense(entry) for entry in mean.entries.values()]
-            torch._foreach_copy_([self._gradients[name] for name in mean.entries], sources)
         if self._sample is not None:
-            self._sample = {name: sample_of(gradient) for name, gradient in self._gradients.items()}
+            self._sample = self._sample_gradients()
         if self._is_uncommitted and not self.steps:
             self._checksum = checksum_of_trained(replica)
+
+    def _store(self, update: Update) -> None:
+        """Copy ``update`` into ``grad``. Dense tensors are reused, because the script may hold references."""
+        targets: list[Tensor] = []
+        sources: list[Tensor] = []
+        for name, entry in update.entries.items():
+            parameter = self.replica.params[name]
+            if isinstance(entry, Dense):
+                if (gradient := parameter.grad) is None:  # only other workers have used it
+                    gradient = parameter.grad = torch.empty_like(parameter)
+                targets.append(gradient)
+                sources.append(entry.tensor)
+            elif len(entry.indices):
+                parameter.grad = coalesced(entry)
+        if targets:
+            torch._foreach_copy_(targets, sources)
 
     @property
     def _is_uncommitted(self) -> bool:
@@ -272,11 +187,11 @@ class AllReduceHook(CommHook):
         elif not any(p.grad is not None and (p.grad.is_sparse or p.grad.any()) for p in self.replica.params.values()):
             restore_codec_state(self.exchange, self._committed)
             self.replica.step = self._committed_step
-            self._sample = {name: torch.zeros_like(sample_of(gradient)) for name, gradient in self._gradients.items()}
+            self._sample = self._sample_gradients()
 
     def after_step(self) -> None:
         super().after_step()
-        if self._sample and not self._is_proportional_to(self._sample):
+        if self._sample is not None and not self._is_proportional_to(self._sample):
             self._may_revert, self._committed = False, []
             self.recorder.warn(
                 "The optimizer uses gradients that differ from the last backward pass, so Weft cannot tell which "
@@ -286,12 +201,18 @@ class AllReduceHook(CommHook):
         if self._is_uncommitted:
             self._commit()
 
-    def _is_proportional_to(self, sample: dict[str, Tensor]) -> bool:
+    def _is_proportional_to(self, sample: Tensor) -> bool:
         """Return True if the gradients differ from ``sample`` only by a factor, as after clipping or unscaling."""
-        gradients = {name: self.replica.params[name].grad for name in sample}
-        now = torch.cat([0 * sample[name] if g is None else sample_of(g) for name, g in gradients.items()])
-        before = torch.cat(list(sample.values()))
-        return not (now.any() and torch.cosine_similarity(now, before, dim=0, eps=1e-100) < MIN_COSINE)
+        now = self._sample_gradients()
+        return not (now.any() and torch.cosine_similarity(now, sample, dim=0, eps=1e-100) < MIN_COSINE)
+
+    def _sample_gradients(self) -> Tensor:
+        """Return evenly spaced elements of all dense gradients, with zeros for those that are missing."""
+        samples = [torch.zeros(0, dtype=torch.float64, device="cpu")]
+        for name in self._dense_names.values():
+            parameter = self.replica.params[name]
+            samples.append(sample_of(parameter).zero_() if parameter.grad is None else sample_of(parameter.grad))
+        return torch.cat(samples)
 
     def close(self) -> None:
         self.exchange.close()
@@ -300,11 +221,3 @@ class AllReduceHook(CommHook):
 
 def sample_of(gradient: Tensor) -> Tensor:
     return gradient.detach().reshape(-1)[:: 1 + gradient.numel() // SAMPLES].real.to("cpu", torch.float64, copy=True)
-
-
-def laid_out_like(parameter: Tensor, view: Tensor) -> Tensor:
-    """Return a bucket's ``view`` with the strides in which the reducer has stored the parameter's gradient."""
-    if parameter.is_complex() and not view.is_complex():
-        view = torch.view_as_complex(view.view(-1, 2))
-    is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
-    return view.as_strided(parameter.shape, parameter.stride()) if is_dense else view.view(parameter.shape)

@@ -23,6 +23,7 @@ from torch.utils.data import dataloader
 
 from weft.clusters.base import resolve
 from weft.errors import Incompatible
+from weft.internals.ddp import MANUAL_FINALIZATION, UNMODIFIED_SCRIPTS
 from weft.scripts.metrics import capture_framework_logs
 from weft.scripts.patching import Patches, when_imported
 from weft.scripts.process import Process, this_process
@@ -83,6 +84,10 @@ def eager(call: Callable[..., Any]) -> Callable[..., Any]:
     return _disable_dynamo(lambda *args, **kwargs: call(*args, **kwargs))
 
 
+def is_in_backward_pass() -> bool:
+    return torch._C._current_graph_task_id() != -1
+
+
 def intercept(process: Process) -> None:
     if not process.is_intercepted:
         process.is_intercepted = True
@@ -102,11 +107,18 @@ class Interception:
         return self.process.run
 
     def install(self) -> None:
+        UNMODIFIED_SCRIPTS.require()
+        if not MANUAL_FINALIZATION.is_too_old:
+            MANUAL_FINALIZATION.require()
         patches = self.patches
         patches.around(DistributedDataParallel, "__init__", self._wrap)
         patches.before(DistributedDataParallel, "forward", eager(self._before_forward))
         for name, why in OWN_COMMUNICATION.items():
             patches.before(DistributedDataParallel, name, partial(self._release, why))
+        if hasattr(DistributedDataParallel, "finalize_backward"):  # newer versions of torch have this option
+            release = partial(self._release, "finalizes DistributedDataParallel's backward pass manually")
+            patches.before(DistributedDataParallel, "_check_manual_backward_finalization_supported", release)
+        patches.before(dist.Reducer, "prepare_for_backward", eager(self._prepare_reducer))
         patches.around(torch.autograd, "backward", eager(self._backward))
         patches.around(dataloader._BaseDataLoaderIter, "__next__", self._load)
         for name in ("train", "state_dict", "load_state_dict", "cpu", "__getstate__"):
@@ -129,15 +141,21 @@ class Interception:
         if torch.is_grad_enabled():
             self.run.before_forward(ddp, (args, kwargs))
 
+    def _prepare_reducer(self, reducer: dist.Reducer, /, *args: Any, **kwargs: Any) -> None:
+        self.run.expect_gradients(reducer)
+
     def _release(self, why: str, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         self.run.release(ddp, why)
 
     def _backward(self, backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if not self.process.is_main_thread or self.run.in_backward:  # activation checkpointing nests backward passes
+        is_nested = is_in_backward_pass()  # as in reentrant activation checkpointing
+        if is_nested and self.process.run is not None:
+            self.run.before_nested_backward()
+        if is_nested or not self.process.is_main_thread:
             backward(*args, **kwargs)
             return
         for hook in self.run.hooks:
-            hook.before_backward(args[0] if args else kwargs.get("tensors"))
+            hook.before_gradients()
         self.run.in_backward = True
         try:
             backward(*args, **kwargs)

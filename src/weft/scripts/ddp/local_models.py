@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from weft.comm.link import Link
 from weft.errors import Incompatible, PeerLost
+from weft.internals.ddp import LOCAL_MODELS
 from weft.patterns.facts import Facts
 from weft.scripts.ddp.comm_hooks import CommHook
 from weft.scripts.periodic_exchange import checksum_of_trained, periodic_exchange
@@ -53,6 +54,7 @@ class LocalModel(CommHook):
     """
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
+        LOCAL_MODELS.require()
         self.exchange = periodic_exchange(self.replica, self.recorder.rendezvous)
         if self.exchange.rule_before_step or self.exchange.every == "epoch":
             option = f"rule={self.exchange.rule_before_step}" if self.exchange.rule_before_step else "every=epoch"
@@ -60,7 +62,7 @@ class LocalModel(CommHook):
                 f"{option} is not supported for an unmodified script, whose epochs and steps Weft does not control. "
                 "Choose another value, or use weft.attach()."
             )
-        ddp.forward_sync_buffers = False  # they are averaged with the parameters
+        ddp.broadcast_buffers = False  # they are averaged with the parameters
         self.has_stepped, self.has_step, self.is_averaged, self.is_loaded = False, False, True, True
         self.roots = {id(ddp.module), id(getattr(ddp.module, "_orig_mod", ddp.module))}  # torch.compile wraps a model
         self.modules = {id(m) for m in ddp.module.modules() if any(p.requires_grad for p in m.parameters())}

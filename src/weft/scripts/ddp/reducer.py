@@ -1,106 +1,205 @@
-"""Utilities to reset or replace DDP's reducer, which cannot recover from a failed backward pass by itself."""
+"""Follows the gradients of a ``DistributedDataParallel`` wrapper through the backward pass.
+
+torch's reducer does this as long as every parameter gets exactly one gradient. It cannot follow a reentrant backward
+pass, a pass that leaves out parameters, or a retry after an error. When one of these happens, Weft bypasses the reducer
+for the rest of the run, and uses an autograd hook on each parameter instead.
+
+The reducer never communicates, so each worker can make this switch on its own and in the middle of a pass.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import Tensor
+from torch._C._distributed_c10d import GradBucket, _register_comm_hook
 from torch._compile import _disable_dynamo
+from torch.autograd import Variable
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed import ProcessGroup
+from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
+from torch.utils.hooks import RemovableHandle
 
 from weft.comm.process_group_backend import done
 
-BROADCASTS_PER_REBUILD = 2  # the order of the parameters, and the sizes of the buckets
+
+def reduced_parameters(ddp: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters that a new wrapper synchronizes."""
+    parameters: list[Tensor] = ddp._build_params_for_reducer()[0]
+    return parameters
 
 
 class SoloGroup(ProcessGroup):
     """A single-rank process group that prevents the reducer from running its own collectives.
 
-    Workers need not agree on their buckets, because Weft exchanges gradients by name.
-
-    Attributes:
-        deferred: The reducer's map of locally used parameters. ``AllReduceHook`` all-reduces it with the gradients.
+    Workers need not agree on their buckets or their unused parameters, because Weft exchanges gradients by name.
     """
 
     def __init__(self) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg, arg-type, unused-ignore]
-        self.deferred: list[Tensor] = []
-        self._layout: list[Tensor] = []
 
     def allreduce(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        self.deferred = list(tensors)
         return done(tensors)
 
     @_disable_dynamo  # it runs in the forward pass, which the script may have compiled
     def broadcast(self, tensors: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        """Record the bucket layout of the first rebuild, and reuse it in later rebuilds.
-
-        A reset causes another rebuild, but ``GradBucket.parameters()`` keeps describing the first layout.
-        """
-        if len(self._layout) == BROADCASTS_PER_REBUILD:
-            tensors[0].copy_(self._layout.pop(0))
-        self._layout.append(tensors[0].clone())
         return done(tensors)
 
 
-def replace_reducer(ddp: DistributedDataParallel, parameter_ids: set[int]) -> None:
-    """Give the wrapper a new reducer without a hook. It covers the given parameters, even those now frozen."""
-    ddp.reducer._remove_autograd_hooks()
-    with contextlib.ExitStack() as stack:
-        for parameter in ddp.module.parameters():
-            stack.callback(parameter.requires_grad_, parameter.requires_grad)
-            parameter.requires_grad_(id(parameter) in parameter_ids)
-        parameters, is_sparse = ddp._build_params_for_reducer()
-        names = ddp._build_debug_param_to_name_mapping(parameters)
-        ddp._ddp_init_helper(parameters, is_sparse, names, ddp.static_graph)
-    ddp._has_rebuilt_buckets = False
-    if ddp.static_graph:
-        ddp.static_graph = False
-        ddp._set_static_graph()
+class GradientWatcher:
+    """Reports the gradients that a wrapper should synchronize, and leaves this worker's values in ``grad``.
 
+    Args:
+        on_gradients: Called with parameters whose gradients are ready. A parameter may be reported several times in
+            one pass, or not at all, and the list may be empty.
 
-class ReducerState:
-    """Tracks the state of DDP's reducer, and resets it so that the script can retry a failed backward pass."""
+    Attributes:
+        is_bypassing: Whether autograd hooks have taken the place of the reducer.
+    """
 
-    def __init__(self) -> None:
-        self._has_reduced = False
-        self._expects_gradients = False
+    def __init__(self, ddp: DistributedDataParallel, on_gradients: Callable[[list[Tensor]], None]) -> None:
+        self.wrapper = weakref.ref(ddp)
+        self.is_bypassing = False
+        self._on_gradients = on_gradients
+        self._parameters, is_sparse = ddp._build_params_for_reducer()
+        self._finds_unused = ddp.find_unused_parameters
+        # These nodes cannot be looked up later if the script freezes a parameter.
+        self._accumulators = [get_gradient_edge(p).node for p in self._parameters]
+        self._handles: list[RemovableHandle] = []
+        self._is_armed = False  # whether the next gradients are to be synchronized
+        self._arrived: set[int] = set()  # the IDs of the parameters that have been reported since it was armed
+        self._has_begun = False  # whether a backward pass has reached the wrapper since then
         self._has_failed = False
-        self._needs_preparing = False
+        self._needs_reset = False
+        self._set_aside: list[tuple[Tensor, Tensor | None]] = []
 
-    def is_recording(self, ddp: DistributedDataParallel) -> bool:
-        """Return True during the first pass of a static graph, in which the reducer counts the gradients."""
-        return bool(ddp.static_graph) and not self._has_reduced
+        self._group = SoloGroup()  # the reducer does not keep the Python object alive
+        ddp.reducer._update_process_group(self._group)
+        # Unlike the wrapper's method, this keeps the hook out of the wrapper's pickles and logs.
+        _register_comm_hook(ddp.reducer, self, type(self)._on_bucket)
+        if self._finds_unused and any(is_sparse):  # the reducer rejects an unused sparse parameter
+            self.bypass_reducer()
 
     def before_forward(self, ddp: DistributedDataParallel) -> None:
-        if self._has_failed and not ddp.require_backward_grad_sync:  # the retry accumulates under no_sync()
-            ddp.reducer._reset_state()
-            self._expects_gradients = False
-        self._has_failed = self._needs_preparing = False
-        self._expects_gradients |= ddp.require_backward_grad_sync
+        self.stop_waiting()
+        if ddp.static_graph:
+            # The reducer would count the gradients of the first pass, and reject later passes that differ.
+            self.bypass_reducer()
+            ddp._static_graph_delay_allreduce_enqueued = True
+        self._reset_reducer()
 
-    def before_backward(self, ddp: DistributedDataParallel, outputs: Any) -> None:
-        """Prepare the reducer if the script retries on a retained graph, without a new forward pass."""
-        if self._needs_preparing and ddp.require_backward_grad_sync:
-            ddp.reducer.prepare_for_backward([each for each in tree_leaves(outputs) if isinstance(each, Tensor)])
+    def arm(self) -> None:
+        """Expect gradients to synchronize. The wrapper or a framework has just prepared the reducer for them."""
+        self._is_armed = True
+        self._has_begun = False
+        self._has_failed = False
+        self._arrived.clear()
 
-    def after_reduction(self) -> None:
-        self._has_reduced = True
-        self._expects_gradients = self._has_failed = self._needs_preparing = False
+    def stop_waiting(self) -> None:
+        """Stop expecting the gradients that an incomplete or failed backward pass has left out."""
+        if self._has_begun or self._has_failed:
+            self._is_armed = False
 
-    def after_failure(self, ddp: DistributedDataParallel, replace: Callable[[DistributedDataParallel], None]) -> None:
-        """Discard the unfinished reduction, and call ``replace`` if a new reducer is required."""
-        self._has_failed = self._expects_gradients
-        if self.is_recording(ddp):  # a reset would keep the incomplete counts
-            replace(ddp)
-            self._needs_preparing = self._expects_gradients
-            return
+    def after_backward(self) -> None:
+        """End a backward pass of any model.
+
+        If gradients are missing, the script may compute them in another pass. That pass is then reported too.
+        """
+        if self._is_reducer_unfinished():
+            self.bypass_reducer()
+        self._reset_reducer()
+        if self._has_begun and (self._finds_unused or len(self._arrived) == len(self._parameters)):
+            self._is_armed = False
+
+    def after_failed_backward(self) -> None:
+        """Discard the unfinished pass, so that the script can retry it with or without a new forward pass."""
+        self.bypass_reducer()
+        self._reset_reducer()
+        self._has_begun = False
+        self._has_failed = True
+        self._arrived.clear()
+
+    # -- following the reducer
+
+    def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
+        if not self.is_bypassing:  # Lightning flushes the buckets of a static graph even if the reducer is bypassed
+            self._report(bucket.parameters())
+            if bucket.is_last():
+                Variable._execution_engine.queue_callback(self._before_copy_back)
+        result = Future[Tensor]()
+        result.set_result(bucket.buffer())
+        return result
+
+    def _report(self, parameters: list[Tensor]) -> None:
+        self._has_begun = True
+        self._arrived.update(map(id, parameters))
+        self._on_gradients(parameters)
+
+    def _is_reducer_unfinished(self) -> bool:
+        """Return True if the reducer has received gradients, and has not copied its buckets back into ``grad``."""
+        if self.is_bypassing or (ddp := self.wrapper()) is None:
+            return False
         try:
             ddp.reducer._check_reducer_finalized()
         except RuntimeError:
+            return True
+        return False
+
+    # -- bypassing the reducer
+
+    def bypass_reducer(self) -> None:
+        """Follow the gradients with autograd hooks from now on. This may be called during a backward pass."""
+        if self.is_bypassing or (ddp := self.wrapper()) is None:
+            return
+        if self._is_reducer_unfinished():  # it may hold gradients in a bucket that is not full
+            self._report([])
+            self._needs_reset = True
+        self.is_bypassing = True
+        ddp.reducer._remove_autograd_hooks()
+        for parameter, node in zip(self._parameters, self._accumulators, strict=True):
+            self._handles.append(node.register_hook(partial(self._on_gradient, parameter)))
+
+    def _on_gradient(self, parameter: Tensor, *_: Any) -> None:
+        if self._is_armed:
+            self._report([parameter])
+
+    def _before_copy_back(self) -> None:
+        """Keep a reducer that was bypassed after its last bucket from overwriting ``grad`` with outdated values."""
+        if self.is_bypassing:
+            self._set_aside = [(p, p.grad) for p in self._parameters]
+            for parameter in self._parameters:
+                parameter.grad = None
+
+    def _reset_reducer(self) -> None:
+        """Clean up after the pass in which the reducer was bypassed. It would reject the next forward pass."""
+        for parameter, gradient in self._set_aside:
+            parameter.grad = gradient
+        self._set_aside = []
+        if self._needs_reset and (ddp := self.wrapper()) is not None:
             ddp.reducer._reset_state()
-            self._needs_preparing = True
+        self._needs_reset = False
+
+    def remove(self) -> None:
+        """Give the wrapper a new reducer for the same parameters, because torch cannot unregister a hook."""
+        for handle in self._handles:
+            handle.remove()
+        if (ddp := self.wrapper()) is None:
+            return
+        ddp.reducer._remove_autograd_hooks()
+        reduced = set(map(id, self._parameters))
+        with contextlib.ExitStack() as stack:
+            for parameter in ddp.module.parameters():
+                stack.callback(parameter.requires_grad_, parameter.requires_grad)
+                parameter.requires_grad_(id(parameter) in reduced)
+            parameters, is_sparse = ddp._build_params_for_reducer()
+            names = ddp._build_debug_param_to_name_mapping(parameters)
+            ddp._ddp_init_helper(parameters, is_sparse, names, ddp.static_graph)
+        ddp._has_rebuilt_buckets = False
+        if ddp.static_graph:
+            ddp.static_graph = False
+            ddp._set_static_graph()

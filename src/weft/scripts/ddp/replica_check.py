@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.scripts.checksums import checksum_of_samples
-from weft.scripts.ddp.comm_hooks import reduced_parameters
+from weft.scripts.ddp.reducer import reduced_parameters
 from weft.scripts.periodic_exchange import renormed_weights
 from weft.scripts.script_model import parameters_of
 

@@ -25,10 +25,11 @@ from weft.errors import DeadlineExceeded, Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later, open_model_link
-from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook, reduced_parameters
-from weft.scripts.ddp.interception import eager
+from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
+from weft.scripts.ddp.interception import eager, is_in_backward_pass
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.recovery.checkpoints import Recovery
+from weft.scripts.ddp.reducer import reduced_parameters
 from weft.scripts.ddp.replica_check import ReplicaCheck, is_checked
 from weft.scripts.ddp.step_clock import StepClock
 from weft.scripts.hints import is_script_file
@@ -67,6 +68,7 @@ class DDPRun:
         self.coordinator: AveragingCoordinator | None = None
         self.clock, self.obstacle = StepClock(), ""
         self.in_backward = self.finished = self._has_gradients = False
+        self._awaits_backward = False  # whether the autograd engine will call after_backward
         self._is_zero = False  # whether ZeroRedundancyOptimizer steps a different optimizer on each rank
         self._facts: Facts | None = None  # of the first wrapped model
         self._transport = ""
@@ -106,7 +108,7 @@ class DDPRun:
         self._retire_hooks(ddp)
         link = open_model_link(self.rendezvous, config, facts, ddp.device)
         kind = LocalModel if self.is_local else AllReduceHook
-        self.hooks.append(kind(ddp, facts, link, self.recorder, self._on_reduced))
+        self.hooks.append(kind(ddp, facts, link, self.recorder, self._await_end_of_backward))
         self._transport = link.transport
         self.process.send({"has_hook": True})
         self._watch_links()
@@ -171,7 +173,7 @@ class DDPRun:
         for each in self.hooks:
             each.before_gradients()
         if (hook := self._hook_of(ddp)) is not None:
-            hook.reducer_state.before_forward(ddp)
+            hook.watcher.before_forward(ddp)
         if isinstance(hook, LocalModel):
             assert self.coordinator is not None
             self.coordinator.before_training(hook)
@@ -180,16 +182,31 @@ class DDPRun:
         elif hook is None and ddp.training:
             self.obstacle = "trains a wrapper that was copied, replaced by another, or created before Weft was set up"
 
-    def _on_reduced(self) -> None:
-        if self.in_backward:
+    def expect_gradients(self, reducer: dist.Reducer) -> None:
+        """Called when a wrapper or a framework prepares ``reducer`` for a backward pass outside ``no_sync()``."""
+        for hook in self.hooks:
+            if (ddp := hook.wrapper()) is not None and ddp.reducer is reducer:
+                hook.watcher.arm()
+                self._awaits_backward = False  # an earlier pass may have failed
+
+    def before_nested_backward(self) -> None:
+        for hook in self.hooks:
+            hook.watcher.bypass_reducer()
+            self._await_end_of_backward()
+
+    def _await_end_of_backward(self) -> None:
+        """Schedule ``after_backward`` for a pass in another thread, or one that avoids ``torch.autograd.backward``."""
+        if self.in_backward or self._awaits_backward or not is_in_backward_pass():
             return
-        if torch._C._current_graph_task_id() == -1:  # Lightning reduces a static graph's first pass after it has ended
-            self.after_backward()
-        else:  # the script has kept its own reference to torch.autograd.backward
-            Variable._execution_engine.queue_callback(self.after_backward)
+        self._awaits_backward = True
+        # Queue it from a callback, so that it follows the callbacks that the reducers queue later in this pass.
+        queue_callback = Variable._execution_engine.queue_callback
+        queue_callback(partial(queue_callback, self.after_backward))
 
     def after_backward(self) -> None:
+        self._awaits_backward = False
         for hook in self.hooks:
+            hook.watcher.after_backward()
             if hook.is_due:
                 hook.after_backward()
                 if self.coordinator is not None:
@@ -362,11 +379,12 @@ def parameters_as_module(optimizer: Optimizer) -> nn.Module:
 
 def why_not_adopted(ddp: DistributedDataParallel, world: int) -> str:
     """Return what the script does with a new wrapper that conflicts with Weft's hook, or ""."""
+    if ddp._delay_all_reduce_all_params:  # such a wrapper lacks the attributes below
+        return "delays the all-reduce of all parameters"
     obstacles = {
         "wraps a model for only some of its ranks": ddp.process_group.size() != world,
-        "registers its own communication hook": getattr(ddp, "_comm_hooks", ()),
-        "delays the all-reduce of all parameters": ddp._delay_all_reduce_all_params,
-        "skips the all-reduce of unused parameters": getattr(ddp, "skip_all_reduce_unused_params", False),
+        "registers its own communication hook": ddp._comm_hooks,
+        "skips the all-reduce of unused parameters": ddp.skip_all_reduce_unused_params,
         "spreads a model over several devices": ddp.is_multi_device_module or hasattr(ddp, "device_mesh"),
         f"trains on {ddp.device.type} devices": ddp.device.type not in ("cpu", "cuda"),
         "compiles DistributedDataParallel's reducer": ddp._use_python_reducer,

@@ -14,6 +14,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from weft.errors import Incompatible
+from weft.internals.ddp import lightning_recovery
 from weft.scripts.ddp.recovery.checkpoints import Recovery
 from weft.scripts.patching import Patches
 
@@ -32,6 +33,7 @@ def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *ar
         raise Incompatible("--recover needs Lightning 2.6 or later, which can load checkpoints safely. Upgrade it.")
     call = signature.bind(trainer, *args, **kwargs)
     package = sys.modules[original.__module__.partition(".trainer")[0]]
+    lightning_recovery(package.__name__).require()
 
     with recovery.training() as checkpoint:
 

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from weft.errors import Incompatible
+from weft.internals.ddp import TRAINER_RECOVERY
 from weft.scripts.ddp.recovery.checkpoints import Recovery
 from weft.scripts.patching import Patches
 
@@ -29,6 +30,7 @@ WHILE_SAVING = {
 
 def train(recovery: Recovery, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run ``Trainer.train``, from Weft's latest checkpoint if there is one."""
+    TRAINER_RECOVERY.require()
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         raise Incompatible(
             "--recover supports Trainer only with DDP. Remove it, and use --restarts with FSDP or DeepSpeed."

@@ -1,0 +1,282 @@
+"""Backward passes that torch's reducer rejects train under Weft as they do in one process."""
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.support.script_workers import init_process_group, on_workers, this_process, warnings_in
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.checkpoint import checkpoint
+
+pytestmark = pytest.mark.multiprocess
+
+WORKERS = 2
+STEPS = 7
+WIDTH = 64  # large enough for a codec to compress the weights
+FIND_UNUSED = {"find_unused_parameters": True}
+
+ADAMW = partial(torch.optim.AdamW, lr=0.01, weight_decay=0.1)  # changes a parameter even if its gradient is zero
+SGD = partial(torch.optim.SGD, lr=0.1)
+
+
+def reentrant(layer, x):
+    return checkpoint(layer, x, use_reentrant=True).tanh()
+
+
+def regular(net, x, step, rank):
+    return net.c(net.b(net.a(x).tanh()).tanh())
+
+
+def never_uses_b(net, x, step, rank):
+    return net.c(net.a(x).tanh())
+
+
+def checkpoints_b(net, x, step, rank):
+    return net.c(reentrant(net.b, net.a(x)))
+
+
+def checkpoints_b_twice(net, x, step, rank):
+    return net.c(reentrant(net.b, reentrant(net.b, net.a(x))))
+
+
+def checkpoints_everything_twice(net, x, step, rank):
+    """The first nested pass already gives every parameter a gradient."""
+    layers = nn.Sequential(net.a, net.b, net.c)
+    return reentrant(layers, reentrant(layers, x.requires_grad_()))
+
+
+def reuses_c_late(net, x, step, rank):
+    """From step 4 on, rank 1 adds to a gradient after the reducer's last bucket, and after overlap has sent it."""
+    if rank == 1 and step >= 4:
+        x = reentrant(net.c, x.requires_grad_())
+    return regular(net, x, step, rank)
+
+
+def varies(net, x, step, rank):
+    """Rank 0 keeps the reducer until the last step. Rank 1 has another graph in every step."""
+    graphs = [regular, regular, never_uses_b, checkpoints_b_twice, regular, checkpoints_b, never_uses_b]
+    graph = graphs[step] if rank == 1 or step == STEPS - 1 else regular
+    return graph(net, x, step, rank)
+
+
+def looks_up_sometimes(net, x, step, rank):
+    output = varies(net, x, step, rank)
+    if step != 3 and (step + rank) % 3:
+        output = output + net.table(x[:, :5].argmax(1))
+    return output
+
+
+def has_two_heads(net, x, step, rank):
+    x = net.a(x).tanh()
+    return net.b(x), net.c(x)
+
+
+def one_pass(model, batch, no_sync):
+    model(*batch).square().mean().backward()
+
+
+def accumulates(model, batch, no_sync):
+    x, step, rank = batch
+    with no_sync():
+        one_pass(model, (-x, step, rank), no_sync)
+    one_pass(model, batch, no_sync)
+
+
+def ignores_the_second_output(model, batch, no_sync):
+    model(*batch)[0].square().mean().backward()
+
+
+def one_pass_per_output(model, batch, no_sync):
+    for output in model(*batch):
+        output.square().mean().backward(retain_graph=True)
+
+
+def avoids_the_patched_backward(model, batch, no_sync):
+    backward = getattr(torch.autograd.backward, "__wrapped__", torch.autograd.backward)
+    backward(model(*batch).square().mean())
+
+
+@dataclass
+class Case:
+    graph: Callable
+    options: dict = field(default_factory=dict)
+    backward: Callable = one_pass
+    set_to_none: bool = True
+
+
+class Net(nn.Module):
+    def __init__(self, graph):
+        super().__init__()
+        torch.manual_seed(0)
+        self.graph = graph
+        self.a, self.b, self.c = (nn.Linear(WIDTH, WIDTH, dtype=torch.float64) for _ in range(3))
+        if graph is looks_up_sometimes:
+            self.table = nn.Embedding(5, WIDTH, sparse=True, dtype=torch.float64)
+
+    def forward(self, x, step, rank):
+        return self.graph(self, x, step, rank)
+
+
+def batch_of(step, rank):
+    generator = torch.Generator().manual_seed(10 * step + rank)
+    return torch.randn(6, WIDTH, dtype=torch.float64, generator=generator), step, rank
+
+
+def train_on_workers(folder, pattern, cases, make_optimizer):
+    """Train all cases in one launch. Return each rank's final parameters by case."""
+
+    def train(case):
+        net = Net(case.graph)
+        with mock.patch("weft.patterns.allreduce.buckets.scale_for_codec", return_value=1):  # one bucket per weight
+            model = DDP(net, **case.options)
+        optimizer = make_optimizer(net.parameters())
+        for step in range(STEPS):
+            optimizer.zero_grad(case.set_to_none)
+            case.backward(model, batch_of(step, dist.get_rank()), model.no_sync)
+            optimizer.step()
+        return net.state_dict()
+
+    def script():
+        init_process_group()
+        return {name: train(case) for name, case in cases.items()}
+
+    return on_workers(script, folder, WORKERS, pattern)
+
+
+class TopK:
+    """Top-k compression with error feedback, which selects a quarter of the elements of some weights."""
+
+    def __init__(self, weights):
+        self.weights = weights
+        self.residuals = torch.zeros(WORKERS, len(weights), WIDTH, WIDTH, dtype=torch.float64)
+
+    def take_gradients(self, rank):
+        for weight, residual in zip(self.weights, self.residuals[rank]):
+            if weight.grad is not None:
+                residual += weight.grad
+                weight.grad.zero_()
+
+    def sum_largest(self):
+        residuals = self.residuals.flatten(1)
+        chosen = residuals.abs().topk(residuals.size(1) // 4).indices
+        sent = torch.zeros_like(residuals).scatter_(1, chosen, residuals.gather(1, chosen))
+        residuals -= sent
+        for weight, total in zip(self.weights, sent.sum(0).view(-1, WIDTH, WIDTH)):
+            if weight.grad is not None:
+                weight.grad = total
+
+
+def train_in_one_process(case, make_optimizer, compressed_buckets):
+    net = Net(case.graph)
+    optimizer = make_optimizer(net.parameters())
+    codecs = [TopK([net.get_submodule(name).weight for name in bucket]) for bucket in compressed_buckets]
+    for step in range(STEPS):
+        optimizer.zero_grad(case.set_to_none)
+        for rank in range(WORKERS):
+            case.backward(net, batch_of(step, rank), contextlib.nullcontext)
+            for codec in codecs:
+                codec.take_gradients(rank)
+        for codec in codecs:
+            codec.sum_largest()
+        for p in net.parameters():
+            if p.grad is not None:
+                p.grad = p.grad / WORKERS
+        optimizer.step()
+    return net.state_dict()
+
+
+def assert_matches_one_process(folder, pattern, cases, make_optimizer, compressed_buckets=()):
+    expected = {name: train_in_one_process(case, make_optimizer, compressed_buckets) for name, case in cases.items()}
+    found = train_on_workers(folder, pattern, cases, make_optimizer)
+    torch.testing.assert_close(found, [expected] * WORKERS, rtol=0, atol=1e-12)
+
+
+BASIC = {
+    "reentrant checkpoint with find_unused_parameters": Case(checkpoints_b, FIND_UNUSED),
+    "one layer in two reentrant checkpoints": Case(checkpoints_b_twice),
+    "unused parameters without find_unused_parameters": Case(never_uses_b),
+}
+CHANGING = {
+    "all layers in two checkpoints": Case(checkpoints_everything_twice),
+    "late reuse": Case(reuses_c_late),
+    "late reuse with small buckets": Case(reuses_c_late, {"bucket_cap_mb": 0.01}),
+    "late reuse with bucket views": Case(reuses_c_late, {"gradient_as_bucket_view": True}),
+    "varying": Case(varies),
+    "varying with small buckets": Case(varies, {"bucket_cap_mb": 0.01}),
+    "varying with find_unused_parameters": Case(varies, FIND_UNUSED),
+    "varying with static_graph": Case(varies, {"static_graph": True}),
+    "varying with bucket views": Case(varies, {"gradient_as_bucket_view": True}, set_to_none=False),
+    "varying with no_sync": Case(varies, backward=accumulates),
+    "varying with no_sync and find_unused_parameters": Case(varies, FIND_UNUSED, accumulates),
+    "unused with no_sync": Case(never_uses_b, backward=accumulates),
+    "unused output": Case(has_two_heads, backward=ignores_the_second_output),
+    "own reference to backward": Case(checkpoints_b_twice, backward=avoids_the_patched_backward),
+}
+UNCOMPRESSED = {
+    "one pass per output": Case(has_two_heads, backward=one_pass_per_output),
+    "sparse": Case(looks_up_sometimes),
+    "sparse with find_unused_parameters": Case(looks_up_sometimes, FIND_UNUSED),
+}
+
+
+@pytest.mark.smoke
+def test_reentrant_checkpoints_and_unused_parameters_match_one_process(tmp_path):
+    assert_matches_one_process(tmp_path, "allreduce", BASIC, ADAMW)
+    assert warnings_in(tmp_path) == []
+
+
+@pytest.mark.parametrize("overlap", [pytest.param("off", marks=pytest.mark.ci), "on"])
+def test_graphs_may_differ_between_ranks_and_steps(tmp_path, overlap):
+    cases = BASIC | CHANGING | UNCOMPRESSED
+    assert_matches_one_process(tmp_path, f"allreduce overlap={overlap}", cases, partial(SGD, momentum=0.5))
+
+
+@pytest.mark.parametrize("overlap", ["off", pytest.param("on", marks=pytest.mark.ci)])
+def test_codec_matches_topk_with_error_feedback(tmp_path, overlap):
+    pattern = f"allreduce overlap={overlap} compress=topk:0.25:full"
+    buckets = [["a"], ["b"], ["c"]] if overlap == "on" else [["a", "b", "c"]]
+    assert_matches_one_process(tmp_path, pattern, BASIC | CHANGING, SGD, buckets)
+
+
+@pytest.mark.parametrize(
+    "pattern", [pytest.param("localsgd every=1 outer=average", marks=pytest.mark.ci), "gossip graph=complete"]
+)
+def test_averaging_models_in_every_step_matches_one_process(tmp_path, pattern):
+    assert_matches_one_process(tmp_path, pattern, BASIC | CHANGING | UNCOMPRESSED, SGD)
+
+
+def test_only_ranks_with_irregular_graphs_bypass_the_reducer(tmp_path):
+    def script():
+        init_process_group()
+        model = DDP(Net(reuses_c_late))
+        bypasses = []
+        for step in range(5):
+            accumulates(model, batch_of(step, dist.get_rank()), model.no_sync)
+            bypasses.append(this_process().run.hooks[0].watcher.is_bypassing)
+        return bypasses
+
+    assert on_workers(script, tmp_path, WORKERS) == [[False] * 5, [False] * 4 + [True]]
+
+
+def test_a_pass_of_one_rank_after_the_step_stays_local(tmp_path):
+    """After an incomplete pass, Weft waits for the missing gradients only until the optimizer steps."""
+
+    def script():
+        init_process_group()
+        net = Net(never_uses_b)
+        model = DDP(net)
+        batch = batch_of(0, dist.get_rank())
+        one_pass(model, batch, None)
+        SGD(net.parameters()).step()
+        net.zero_grad()
+        if dist.get_rank() == 0:
+            one_pass(net, batch, None)
+        return net.a.weight.grad is not None
+
+    assert on_workers(script, tmp_path, WORKERS) == [True, False]
