@@ -7,13 +7,14 @@ UNMODIFIED_SCRIPTS = Feature(
     {
         "torch": "_foreach_copy_",
         "torch._C": "_current_graph_task_id",
-        "torch._C._distributed_c10d": "GradBucket PrefixStore TCPStore _create_work_from_future _register_comm_hook",
+        "torch._C._distributed_c10d": "GradBucket PrefixStore Reducer TCPStore _create_work_from_future "
+        "_register_comm_hook",
         "torch._C._distributed_c10d:Backend.Options": "_timeout",
         "torch._compile": "_disable_dynamo",
         "torch.autograd:Variable._execution_engine": "queue_callback",
         "torch.autograd.grad_mode": "_unsafe_preserve_version_counter",
         "torch.distributed:ProcessGroup": "_get_backend",
-        "torch.distributed:Reducer": "_check_reducer_finalized _remove_autograd_hooks _reset_state "
+        "torch._C._distributed_c10d:Reducer": "_check_reducer_finalized _remove_autograd_hooks _reset_state "
         "_update_process_group prepare_for_backward",
         "torch.distributed.rendezvous": "_create_c10d_store",
         "torch.nn:Module": "_call_impl _parameters",

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch._C._distributed_c10d import PrefixStore, TCPStore
+from torch._C._distributed_c10d import PrefixStore, Reducer, TCPStore
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -118,7 +118,7 @@ class Interception:
         if hasattr(DistributedDataParallel, "finalize_backward"):  # newer versions of torch have this option
             release = partial(self._release, "finalizes DistributedDataParallel's backward pass manually")
             patches.before(DistributedDataParallel, "_check_manual_backward_finalization_supported", release)
-        patches.before(dist.Reducer, "prepare_for_backward", eager(self._prepare_reducer))
+        patches.before(Reducer, "prepare_for_backward", eager(self._prepare_reducer))
         patches.around(torch.autograd, "backward", eager(self._backward))
         patches.around(dataloader._BaseDataLoaderIter, "__next__", self._load)
         for name in ("train", "state_dict", "load_state_dict", "cpu", "__getstate__"):
@@ -141,7 +141,7 @@ class Interception:
         if torch.is_grad_enabled():
             self.run.before_forward(ddp, (args, kwargs))
 
-    def _prepare_reducer(self, reducer: dist.Reducer, /, *args: Any, **kwargs: Any) -> None:
+    def _prepare_reducer(self, reducer: Reducer, /, *args: Any, **kwargs: Any) -> None:
         self.run.expect_gradients(reducer)
 
     def _release(self, why: str, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:

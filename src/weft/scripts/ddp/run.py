@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._C._distributed_c10d import Reducer
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -182,7 +183,7 @@ class DDPRun:
         elif hook is None and ddp.training:
             self.obstacle = "trains a wrapper that was copied, replaced by another, or created before Weft was set up"
 
-    def expect_gradients(self, reducer: dist.Reducer) -> None:
+    def expect_gradients(self, reducer: Reducer) -> None:
         """Called when a wrapper or a framework prepares ``reducer`` for a backward pass outside ``no_sync()``."""
         for hook in self.hooks:
             if (ddp := hook.wrapper()) is not None and ddp.reducer is reducer:
