@@ -144,7 +144,6 @@ def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tm
         assert told(session)["variable"] == "seen"
         second = session.pid
     assert second != first
-    assert is_gone(first)
     monkeypatch.chdir(tmp_path)
     with Local().open([]) as session:
         assert told(session)["directory"] == str(tmp_path)
@@ -153,6 +152,26 @@ def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tm
     with Local().open([]) as session:
         assert told(session)["path"][0] == "/nowhere/at/all"
         assert session.pid == second
+
+
+@pytest.mark.multiprocess
+def test_each_environment_keeps_its_server_until_it_is_the_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    def server_for(value: str) -> int:
+        monkeypatch.setenv("WEFT_TEST_VARIABLE", value)
+        with Local().open([]) as session:
+            assert told(session)["variable"] == value
+            return session.pid
+
+    monkeypatch.setattr(local, "MOST_IDLE", 2)
+    with weft.warm():
+        first = server_for("a")
+        second = server_for("b")
+        assert server_for("a") == first
+        third = server_for("c")
+        assert is_gone(second)
+        assert server_for("a") == first
+    assert is_gone(first)
+    assert is_gone(third)
 
 
 @pytest.mark.multiprocess
@@ -191,8 +210,8 @@ def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPa
     with weft.warm():
         with Local().open([]) as one, Local().open([]) as other:
             assert told(one)["directory"] == told(other)["directory"]
-        assert pid_of_one() == other.pid != one.pid
-        assert is_gone(one.pid)
+        assert pid_of_one() == one.pid != other.pid  # it was released last
+        assert is_gone(other.pid)
 
 
 @pytest.mark.multiprocess

@@ -68,7 +68,7 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
 
     Starting Python and importing torch takes most of a short run's time. Inside this block, it happens only once. Each
     run still gets new worker processes, and concurrent runs (threads or tuning trials) each get their own fork server.
-    A fork server is discarded when the environment changes, and when the block ends.
+    A fork server is reused only by runs with the same environment variables, and is stopped when the block ends.
 
     Args:
         preload: Slow modules that your tasks import, such as ``["transformers"]``, to import only once as well. Do not
@@ -103,39 +103,52 @@ def module_exists(module: str) -> bool:
 
 
 class ForkServerPool:
-    """A thread-safe pool of idle fork servers."""
+    """A thread-safe pool of idle fork servers, keyed by their environment. It evicts the least recently used one."""
 
     def __init__(self, preload: Sequence[str]) -> None:
-        self.preload, self.owner = preload, os.getpid()
-        self.idle: list[PooledForkServer] = []
-        self._max_idle, self._lock = MOST_IDLE, threading.Lock()
+        self.preload = preload
+        self.owner = os.getpid()
+        self.idle: list[PooledForkServer] = []  # the most recently used one is last
+        self._max_idle = MOST_IDLE
+        self._lock = threading.Lock()
 
     def acquire(self, preload: Sequence[str]) -> ForkServerClient:
         preload = [*preload, *self.preload]
-        while server := self._pop():
-            if server.started_in == surroundings() and server.wake(preload):
+        while server := self._pop(surroundings()):
+            if server.wake(preload):
                 server.is_acquired = True
                 return server
             server.end()
         return PooledForkServer(preload, self)
 
-    def _pop(self) -> PooledForkServer | None:
+    def _pop(self, environment: dict[str, str]) -> PooledForkServer | None:
         with self._lock:
-            return self.idle.pop() if self.idle else None
+            for server in reversed(self.idle):
+                if server.started_in == environment:
+                    self.idle.remove(server)
+                    return server
+        return None
 
     def release(self, server: PooledForkServer) -> None:
-        if len(self.idle) < self._max_idle and server.reset():
-            with self._lock:
-                if len(self.idle) < self._max_idle:
-                    self.idle.append(server)
-                    return
-        server.end()
+        if self._max_idle == 0 or not server.reset():
+            server.end()
+            return
+        with self._lock:
+            self.idle.append(server)
+        self._evict()
+
+    def _evict(self) -> None:
+        with self._lock:
+            excess = max(0, len(self.idle) - self._max_idle)
+            evicted = self.idle[:excess]
+            del self.idle[:excess]
+        for server in evicted:
+            server.end()
 
     def close(self) -> None:
         """Stop the idle fork servers. Runs in progress are not affected."""
         self._max_idle = 0
-        while server := self._pop():
-            server.end()
+        self._evict()
 
 
 class PooledForkServer(ForkServerClient):
