@@ -2,6 +2,7 @@
 
 import ast
 import contextlib
+import functools
 import linecache
 import os
 import pickletools
@@ -55,17 +56,24 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
             sources[file] = path.read_bytes()
             if path.name == "__init__.py":  # the modules of a package are often imported by computed names
                 pending.extend(path.parent.glob("*.py"))
-            with thread_safe_parsing():
-                tree = ast.parse(sources[file])
-            for node in ast.walk(tree):
-                match node:
-                    case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
-                        find(name)
-                    case ast.ImportFrom(module, names, level):
-                        for alias in names:
-                            name = f"{module}.{alias.name}" if module else alias.name
-                            find(name, {path.parents[level - 1]} if level else roots)
+            for name, level in imported_names(sources[file]):
+                find(name, {path.parents[level - 1]} if level else roots)
     return sources
+
+
+@functools.lru_cache(maxsize=256)  # searches and comparisons start many runs of the same code
+def imported_names(source: bytes) -> tuple[tuple[str, int], ...]:
+    """Return each module name that ``source`` may import, with the number of leading dots in its import."""
+    with thread_safe_parsing():
+        tree = ast.parse(source)
+    found = []
+    for node in ast.walk(tree):
+        match node:
+            case ast.alias(name) | ast.Call(args=[ast.Constant(str(name))]):  # also import_module("name")
+                found.append((name, 0))
+            case ast.ImportFrom(module, names, level):
+                found += [(f"{module}.{alias.name}" if module else alias.name, level) for alias in names]
+    return tuple(dict.fromkeys(found))
 
 
 def pin(sources: dict[str, bytes]) -> None:

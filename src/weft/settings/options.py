@@ -6,6 +6,7 @@ The same code handles values from the command line ("4", "none", "combine.f=2"),
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 import math
 import re
@@ -100,13 +101,8 @@ def convert(cls: type, raw: Mapping[str, Any], what: str) -> dict[str, Any]:
     if isinstance(raw, CommandLineOptions):
         raw = {key: _infer_type(value, fields[key][0]) for key, value in raw.items()}
     raw = {key: _nested(fields[key][0], value, f"{key} of {what}") for key, value in raw.items()}
-    definitions: dict[str, Any] = {
-        name: (annotation, ... if default is inspect.Parameter.empty else default)
-        for name, (annotation, default) in fields.items()
-    }
-    config = pydantic.ConfigDict(extra="forbid", arbitrary_types_allowed=True, coerce_numbers_to_str=True)
+    model = _validator(cls, frozenset(raw))
     try:
-        model = pydantic.create_model(cls.__name__, __config__=config, **definitions)
         checked = model.model_validate({k: _from_text(v, fields[k][0]) for k, v in raw.items()})
     except pydantic.ValidationError as error:
         by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # a union reports one error per alternative
@@ -114,6 +110,20 @@ def convert(cls: type, raw: Mapping[str, Any], what: str) -> dict[str, Any]:
             " ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
         ) from None
     return {name: getattr(checked, name) for name in fields if name in raw}
+
+
+@functools.lru_cache(maxsize=256)
+def _validator(cls: type, given: frozenset[str]) -> Any:
+    """Return a pydantic model of the given and the required options. Building it takes far longer than validating."""
+    import pydantic
+
+    definitions: dict[str, Any] = {
+        name: (annotation, ...)
+        for name, (annotation, default) in _fields(cls).items()
+        if name in given or default is inspect.Parameter.empty
+    }
+    config = pydantic.ConfigDict(extra="forbid", arbitrary_types_allowed=True, coerce_numbers_to_str=True)
+    return pydantic.create_model(cls.__name__, __config__=config, **definitions)
 
 
 def load_validator() -> None:
@@ -182,6 +192,7 @@ def _docs(cls: type) -> dict[str, str]:
     return docs
 
 
+@functools.lru_cache(maxsize=256)
 def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
     if cls.__init__ is object.__init__:  # type: ignore[misc]
         return {}

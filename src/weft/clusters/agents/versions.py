@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import importlib.metadata
 import platform
@@ -13,8 +14,12 @@ from weft.version import __version__
 GREETING = b"weft agent "  # starts the line with the versions, which any release must be able to read
 
 
+@functools.cache
 def versions() -> dict[str, str]:
-    """Return this host's versions. Builds of one torch release, and patch releases of Python, count as equal."""
+    """Return this host's versions. Builds of one torch release, and patch releases of Python, count as equal.
+
+    The result is computed once, because a process keeps the code that it has imported.
+    """
     try:
         torch = importlib.metadata.version("torch").partition("+")[0]
     except importlib.metadata.PackageNotFoundError:
