@@ -58,6 +58,8 @@ def openings_on(host):
             ("a:2,b:2", "-w 4 -p allreduce"),
             ("a,b", "-w 2 -p localsgd -o every=3 --save-every 6"),
             ("a,b", "-w 2 -p sharded"),
+            ("a,b", "-w 2 -p tensor"),
+            ("a,b", "-w 2 -p pipeline"),
             ("a,b", "-w 4 -p mesh -o tensor=2 -o pipeline=2"),
             ("a,b", "-w 2 -p federated -o clients=4 -o rounds=3"),
             ("a,b", "-w 2 -p gossip"),
