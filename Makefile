@@ -39,9 +39,11 @@ test: .venv/.installed-test
 test-ci: install
 	$(PYTEST) --tier ci $(TESTS)
 
-# SLICE=1..10 runs a tenth of the tier.
+SLICES := $(shell sed -n "s/^SLICES = //p" tests/support/tiers.py)
+
+# SLICE=N runs one of the tier's slices, counted from 1.
 test-full: install
-	$(PYTEST) --tier full $(if $(SLICE),--splits 10 --group $(SLICE)) $(TESTS)
+	$(PYTEST) --tier full $(if $(SLICE),--splits $(SLICES) --group $(SLICE)) $(TESTS)
 
 # Flower needs older versions of some packages, so it has its own environment.
 .venv-flower/.installed: pyproject.toml constraints-flower.txt

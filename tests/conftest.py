@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import importlib.util
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import torch
 from hypothesis import settings
 from tests.support import gpus
 from tests.support.processes import SESSION_VARIABLE, fail_on_strays
+from tests.support.warm_python import TEMPLATES
 
 import weft
 from weft.clusters import local
@@ -26,15 +28,31 @@ pytest_plugins = ["tests.support.tiers", "tests.support.s3"]
 IMPORTS = (
     "pytest",
     "hypothesis",
+    "dp_accounting",
+    "tests.support.parameter_server",
+    "tests.support.probed_runs",
+    "tests.support.split",
+    "tests.support.strikes",
+    "tests.support.tasks",
     "weft.cli",
+    "weft.driver",
     "weft.finished_run.difference",
     "weft.report.html",
     "weft.testing.conformance",
+)
+#: What the commands of a ``warm`` test find imported, besides the modules that its mark names.
+COMMAND_IMPORTS = (
+    *(module for module in IMPORTS if not module.startswith("tests.")),
+    "torch._dynamo",
+    "torch.distributed.fsdp",
+    "torch.distributed.launcher.api",
+    "weft.runtime.main",
 )
 #: Variables that change from test to test and that no worker reads, so they need no new fork server.
 NOT_FOR_WORKERS = ("PYTEST_CURRENT_TEST", "COLUMNS", "TERM", "FORCE_COLOR")
 
 os.environ[SESSION_VARIABLE] = str(os.getpid())
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ["HF_UPDATE_DOWNLOAD_COUNTS"] = "0"  # otherwise datasets reports each load_dataset() to its server
 
 pytest.register_assert_rewrite("weft.testing.conformance")
@@ -49,6 +67,17 @@ settings.register_profile("search", deadline=None, derandomize=False, max_exampl
 settings.load_profile("weft")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the imports of all test files from the garbage collector, which would scan them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def warm() -> Iterator[None]:
     """Share fork servers between runs, because importing torch would dominate the tests' time."""
@@ -60,7 +89,22 @@ def warm() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch, weft.warm(IMPORTS):
         patch.setattr(local, "surroundings", without_test_variables)
         yield
+    TEMPLATES.close()
     fail_on_strays("A test without the multiprocess mark")
+
+
+@pytest.fixture(autouse=True)
+def warm_commands(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fork the Python commands of a ``warm`` test from a template process, unless the test is also marked ``cold``."""
+    mark = request.node.get_closest_marker("warm")
+    if mark is None or request.node.get_closest_marker("cold"):
+        yield
+        return
+    installed = [module for module in mark.args if importlib.util.find_spec(module.partition(".")[0])]
+    TEMPLATES.modules = (*COMMAND_IMPORTS, *installed)
+    TEMPLATES.install()
+    yield
+    TEMPLATES.uninstall()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -78,14 +122,13 @@ def default_split(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def small_heap() -> Iterator[None]:
-    """Hide existing objects from the garbage collector, which takes seconds to scan the imports of all test files.
+def small_heap() -> None:
+    """Hide existing objects from the garbage collector, which takes long to scan the imports of earlier tests.
 
     Deferred initialization calls ``gc.collect``. Objects that the test creates are collected as usual.
     """
+    gc.collect()
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture(autouse=True)

@@ -39,6 +39,8 @@ from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
 from weft.testing.hosts import hosts
 
+pytestmark = pytest.mark.warm
+
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)

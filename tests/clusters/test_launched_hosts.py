@@ -18,7 +18,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.registry import PATTERNS
 
-pytestmark = [pytest.mark.hosts, pytest.mark.multiprocess]
+pytestmark = [pytest.mark.hosts, pytest.mark.multiprocess, pytest.mark.warm]
 
 JOB = {"task": "digits-mlp", "steps": 6, "batch": 60, "dtype": "float64", "workers": 2}
 SETTINGS = {

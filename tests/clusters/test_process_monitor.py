@@ -10,7 +10,7 @@ import time
 import pytest
 from tests.support.command_line import weft_command
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 # One process writes its PID to the file "victim", and waits there until the test has sent its signal.
 GATE = """

@@ -32,6 +32,8 @@ from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 from weft.testing.hosts import hosts
 
+pytestmark = pytest.mark.warm
+
 JOB = {"steps": 60, "batch": 60, "save_every": 20, "seed": 5, "dtype": "float64"}
 GONE_S = 20.0
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
@@ -187,6 +189,7 @@ def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
 @pytest.mark.ci
 @pytest.mark.hosts
 @pytest.mark.multiprocess
+@pytest.mark.cold
 def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     with hosts(2, rate="100mbit") as pair:
         command = ["-m", "weft", *weft_run(tmp_path / "run", "--json", "--insecure")]

@@ -28,7 +28,12 @@ from weft.finished_run.difference import final_parameters
 from weft.storage import bucket
 from weft.testing import raise_error
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300), pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [
+    pytest.mark.multiprocess,
+    pytest.mark.timeout(300),
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.warm,
+]
 JOB = {"steps": 12, "batch": 24, "seed": 3, "dtype": "float64", "workers": 2, "save_every": 4, "deadline_s": 5}
 
 

@@ -22,7 +22,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.multiprocess]
+pytestmark = [pytest.mark.gpus(2), pytest.mark.multiprocess, pytest.mark.warm]
 RUN = {"workers": 2, "device": "cuda", "dtype": "float64", "steps": 10, "seed": 3}
 FOUR = pytest.mark.gpus(4)
 

@@ -14,7 +14,7 @@ from tests.support.ssh_runs import assert_clean, output_of
 from weft.patterns.registry import PATTERNS, build
 from weft.tools.doctor.checks import WORK_ALONE
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 ON_GPUS = [name for name in PATTERNS if build(name, {}).capabilities.supports_gpus]
 
 

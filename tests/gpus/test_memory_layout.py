@@ -10,7 +10,7 @@ from tests.support.training import EQUAL
 
 import weft
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.multiprocess]
+pytestmark = [pytest.mark.gpus(2), pytest.mark.multiprocess, pytest.mark.warm]
 
 
 def errors_of_fused_steps():

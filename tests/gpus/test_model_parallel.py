@@ -32,7 +32,7 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.storage.run_folder import RunFolder
 from weft.testing import freeze
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 EQUAL = 1e-9
 JOB = {"dtype": "float64", "batch": 23, "steps": 6, "seed": 3, "cluster": "local"}
 

@@ -25,7 +25,7 @@ from weft.patterns.gossip.graph import make_graph
 from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import DigitsMLP
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 STEPS, SAVED = ROUNDS, 4
 PLAIN = {"steps": STEPS, "batch": BATCH, "run_seed": 3}

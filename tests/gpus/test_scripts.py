@@ -17,7 +17,7 @@ from torch import nn
 
 import weft
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2), pytest.mark.warm]
 
 
 def attached(device, kind="", crashes_at=0, attach=weft.attach):

@@ -16,7 +16,7 @@ from tests.support.training import EQUAL, train
 from weft import Federated, Privacy
 from weft.finished_run.difference import final_parameters
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.gpus(2), pytest.mark.warm]
 
 
 @pytest.mark.soak

@@ -38,6 +38,8 @@ from weft.tasks.digits import DigitsMLP
 from weft.testing import freeze, kill, raise_error
 from weft.testing.hosts import hosts
 
+pytestmark = pytest.mark.warm
+
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3}
 
 

@@ -35,6 +35,8 @@ from weft.job.spec import Job
 from weft.job.validation import join_address
 from weft.testing import kill
 
+pytestmark = pytest.mark.warm
+
 STEPS = 60
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3, "steps": STEPS}
 

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import resource
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,11 @@ from weft.finished_run.difference import final_parameters
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.multiprocess,
+    pytest.mark.timeout(1800),
+    pytest.mark.warm("transformers.models.llama.modeling_llama"),
+]
 
 LAYOUTS = {
     "sharded": ["-p", "sharded"],
@@ -96,9 +101,10 @@ def holds_snapshot(process):
 def limited_weft(size, *arguments):
     """Run a command under the memory limit. Return whether a process held a snapshot, which the launcher must not."""
     limit = size.limit_bytes or import_bytes() + SMALL_ROOM_BYTES
-    command = ["prlimit", f"--data={limit}", sys.executable, "-m", "weft", *map(str, arguments)]
+    command = [sys.executable, "-m", "weft", *map(str, arguments)]
+    set_limit = functools.partial(resource.setrlimit, resource.RLIMIT_DATA, (limit, limit))
     saw_snapshot = False
-    with subprocess.Popen(command) as process:
+    with subprocess.Popen(command, preexec_fn=set_limit) as process:
         try:
             while process.poll() is None:
                 with contextlib.suppress(OSError, subprocess.TimeoutExpired):

@@ -26,7 +26,7 @@ from weft.finished_run.difference import final_parameters
 from weft.storage.run_folder import RunFolder
 from weft.testing import Host, hosts
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.full, pytest.mark.timeout(600), pytest.mark.warm]
 
 STEPS = 400  # steps are slow until the test releases them, so the run can last minutes
 WAIT_S = 150.0  # at a load average of 25 on 2 cores, a run takes a minute to start

@@ -14,7 +14,7 @@ from tests.support.toy_script import METRIC, write_script
 import weft
 from weft.tools.comparison.folder import read
 
-pytestmark = [pytest.mark.ci, pytest.mark.multiprocess]
+pytestmark = [pytest.mark.ci, pytest.mark.multiprocess, pytest.mark.warm]
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 SECTION = README.partition("## Use your existing script")[2].partition("\n## ")[0]
@@ -54,7 +54,10 @@ def run_last_line(done):
     return weft_command(*shlex.split(done.stdout.splitlines()[-1])[1:], check=True)
 
 
-@pytest.mark.parametrize(("command", "every"), [(LAUNCH, 1), (LOCAL_SGD, 20)], ids=["allreduce", "localsgd"])
+@pytest.mark.parametrize(
+    ("command", "every"),
+    [pytest.param(LAUNCH, 1, id="allreduce", marks=pytest.mark.cold), pytest.param(LOCAL_SGD, 20, id="localsgd")],
+)
 def test_launch_equals_plain_pytorch_and_names_the_bottleneck(command, every):
     done = weft_command(*command, "--steps", "80", check=True)  # 40 on each worker
     assert distance(torch.load("model.pt"), averaged_models(40, every)) < 1e-4

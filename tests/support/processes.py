@@ -9,6 +9,7 @@ import os
 
 import psutil
 import pytest
+from tests.support.warm_python import TEMPLATES
 
 from weft.clusters import local
 
@@ -31,11 +32,12 @@ def fail_on_strays(culprit: str) -> None:
 
 
 def strays() -> set[psutil.Process]:
-    """Return the running processes that this session started, except idle fork servers."""
+    """Return the running processes that this session started, except idle fork servers and templates."""
     me = psutil.Process()
     found = set(me.children(recursive=True))
     found |= {process for process in psutil.process_iter() if process.pid != me.pid and is_marked(process)}
     at_rest = {session.pid for pool in local.POOLS for session in pool.idle}
+    at_rest |= {template.pid for template in TEMPLATES.running.values()}
     return {process for process in found if process.pid not in at_rest and is_running(process)}
 
 

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-#: The most that the recorded durations of each tier may add up to. A test that does not fit displaces another.
-BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1500, "full": 8000}
+#: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
+SLICES = 10
+#: The most that the recorded durations of each tier may add up to.
+BUDGETS_S = {"unit": 200, "smoke": 280, "ci": 1800, "full": 800 * SLICES}
 TIERS = (*BUDGETS_S, "soak")
 #: A few new cases may lack a recorded duration, so that adding one test does not require recording.
 MAX_UNRECORDED = 25
@@ -55,7 +57,7 @@ def check_budgets(cases: Mapping[str, Sequence[str]], durations: Mapping[str, fl
         lines.append(f"{tier:<6}{len(cases[tier]):>5} cases {total_s:>5.0f} of {budget_s} s")
         if total_s > budget_s:
             fits = False
-            lines.append(f"The {tier} tier is over budget. Shorten, move or delete tests. The most expensive are:")
+            lines.append(f"The {tier} tier is over budget. Make tests cheaper, or move them. The most expensive are:")
             lines += [f"{recorded[case]:>8.1f} s  {case}" for case in sorted(recorded, key=recorded.get)[:-11:-1]]
     if len(unrecorded) > MAX_UNRECORDED:
         fits = False

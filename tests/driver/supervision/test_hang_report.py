@@ -24,6 +24,8 @@ from weft.resilience.failure_policy import Failure, root_cause
 from weft.tasks.digits import DigitsMLP
 from weft.testing import skip
 
+pytestmark = pytest.mark.warm
+
 JOB = {"workers": 3, "steps": 40, "batch": 60, "deadline_s": 2.0, "restarts": 0}
 
 

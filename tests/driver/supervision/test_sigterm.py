@@ -25,6 +25,8 @@ from torch.utils.data import DataLoader, IterableDataset
 import weft
 from weft.clusters.interrupts import Interrupts
 
+pytestmark = pytest.mark.warm
+
 WAIT_S = 120
 WEFT = [sys.executable, "-m", "weft"]
 TERM, INT = signal.SIGTERM, signal.SIGINT

@@ -13,7 +13,9 @@ from tests.support.reference import distance
 
 from weft.events import read_events
 
-pytestmark = pytest.mark.multiprocess
+FRAMEWORKS = ("lightning", "sklearn.datasets", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer")
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm(*FRAMEWORKS)]
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "unmodified"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
@@ -58,7 +60,6 @@ def train(folder, kind, launcher, name):
     (folder / "train.py").write_text(text)
     command = [*launcher, "--nproc-per-node", "2", "train.py", *arguments.split(), "--accumulate", "2", "--out", name]
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
-    env["HF_HUB_DISABLE_TELEMETRY"] = "1"
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
     assert "weft: warning" not in done.stderr
@@ -91,6 +92,7 @@ TOP_K = ("--compress topk:0.01", 0.01, 0.25)
     [("ddp", *TOP_K), ("accelerate", *LOCAL_SGD), ("trainer", *LOCAL_SGD), ("lightning", *TOP_K)],
     indirect=["kind"],
 )
+@pytest.mark.cold  # Weft patches each framework while the script imports it
 def test_it_trains_with_fewer_bytes(tmp_path, kind, options, low, high):
     metric = ["--metric", "val_accuracy=accuracy (.*)"] * (kind == "ddp")
     train(tmp_path, kind, [*LAUNCH, *options.split(), *metric, "--run-dir", "run"], "found")

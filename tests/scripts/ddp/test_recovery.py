@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.scripts.ddp.test_frameworks import EXAMPLES, LAUNCH
+from tests.scripts.ddp.test_frameworks import EXAMPLES, FRAMEWORKS, LAUNCH
 from tests.support.reference import distance
 from tests.support.script_workers import init_process_group, on_workers, warnings_in
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -21,7 +21,7 @@ from weft.scripts.launch.launcher import with_environment
 from weft.scripts.process import this_process
 from weft.scripts.spec import ScriptRequest, ScriptSpec
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm(*FRAMEWORKS)]
 
 #: SIGNALS="7=9" sends signal 9 after step 7, once. SIGTERM goes to the launcher, and any other to worker 1.
 SIGNALS = """

@@ -20,7 +20,7 @@ from weft.finished_run.difference import diff_runs
 from weft.report.html import write_report
 from weft.testing.hosts import hosts
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 LAUNCH = [sys.executable, "-m", "weft", "launch", "--workers", "2", "--run-dir", "run"]
 TRAINS = """
@@ -69,6 +69,7 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     assert any((tmp_path / "run" / "tensorboard").iterdir())
 
 
+@pytest.mark.cold
 def test_torchrun_starts_it_again(tmp_path: Path) -> None:
     torchrun = (
         "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 train.py"
@@ -100,6 +101,7 @@ def test_a_script_that_does_not_train_leaves_nothing(tmp_path: Path, script: str
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.cold
 def test_a_linked_script_imports_the_modules_beside_its_real_file(tmp_path):
     (real := tmp_path / "real").mkdir()
     (tmp_path / "train.py").symlink_to("real/train.py")

@@ -16,7 +16,7 @@ from tests.support.ssh_hosts import ssh_hosts
 from weft.events import read_events
 from weft.report.html import write_report
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 LAUNCH = [sys.executable, "-m", "weft", "launch", "--workers", "2", "--run-dir", "run"]
 TRAINS = """
@@ -43,6 +43,7 @@ def launch(folder, after, *options):
 
 
 @pytest.mark.smoke
+@pytest.mark.cold
 def test_the_script_starts_like_a_new_interpreter_under_torchrun(tmp_path):
     (tmp_path / "helper.py").touch()
     (tmp_path / "train.py").write_text(

@@ -18,6 +18,8 @@ from weft.cli import app
 from weft.events import read_events
 from weft.testing.hosts import hosts
 
+pytestmark = pytest.mark.warm
+
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 LAUNCH = [sys.executable, "-m", "weft", "launch"]
 #: torch's store looks up the name of each client, but the virtual hosts have no name server.

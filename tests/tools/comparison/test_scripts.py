@@ -12,7 +12,7 @@ import weft
 from weft.errors import ConfigError
 from weft.tools.comparison.folder import read
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 
 @pytest.fixture(autouse=True)

@@ -28,7 +28,7 @@ from weft.tools.comparison.folder import SAVED, read
 from weft.tools.comparison.results import Comparison
 from weft.tools.comparison.trials import Watcher
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 SETTINGS: dict[str, Any] = {"workers": 2, "batch": 24, "steps": 8, "seed": 3}
 SYNCHRONOUS = ("allreduce", "sharded", "ps")

@@ -11,7 +11,7 @@ import weft
 from weft.errors import ConfigError
 from weft.tools.tuning.definition import RunArguments, StudyRequest
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 
 
 @pytest.fixture(autouse=True)

@@ -40,6 +40,8 @@ from weft.tools.tuning.runner import train
 from weft.tools.tuning.storage import JOURNAL, Storage
 from weft.tools.tuning.watcher import SearchWatcher
 
+pytestmark = pytest.mark.warm
+
 SPACE = {"lr": (1e-3, 0.3, "log"), "momentum": (0, 0.9)}
 SHORT: dict[str, Any] = {"steps": 20, "dtype": "float64", "parallel": 1}
 
