@@ -29,6 +29,7 @@ IMPORTS = (
     "pytest",
     "hypothesis",
     "dp_accounting",
+    "networkx",
     "tests.support.parameter_server",
     "tests.support.probed_runs",
     "tests.support.split",

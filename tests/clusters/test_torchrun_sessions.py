@@ -14,6 +14,7 @@ import pytest
 from tests.support.torchrun import wait_for
 
 from weft.cli import exit_status
+from weft.clusters.agents.versions import versions
 from weft.clusters import torchrun
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.session import AgentSession, Node
@@ -210,4 +211,5 @@ def test_other_ranks_let_rank_0_report_an_error_first(
 def test_the_fingerprint_covers_the_whole_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before, read = request(tmp_path / "0"), Path.read_bytes
     monkeypatch.setattr(Path, "read_bytes", lambda path: read(path) + b"#" * (path.name == "loop.py"))
+    monkeypatch.setattr("weft.driver.launch_consistency.versions", versions.__wrapped__)  # as in a new process
     assert request(tmp_path / "1")["weft"] != before["weft"]

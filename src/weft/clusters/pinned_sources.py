@@ -31,15 +31,18 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
     place = task.target.rpartition(":")[0]
     pending = [Path(place)] if place.endswith(".py") else []
     nearby = Path(place).resolve().parents[:2] if pending else ()  # many scripts add the parent folder to sys.path
-    roots = {Path(entry) for entry in map(str, (folder, *nearby, *sys.path)) if not INSTALLED.search(entry)}
+    roots = frozenset(Path(entry) for entry in map(str, (folder, *nearby, *sys.path)) if not INSTALLED.search(entry))
     sources = {}
 
-    def find(name: str, bases: set[Path] = roots) -> None:
-        if LOCAL_MODULE.fullmatch(name):
-            for stem in bases:
-                for part in name.split("."):
-                    stem /= part
-                    pending.extend(map(Path, filter(os.path.isfile, (f"{stem}.py", f"{stem}/__init__.py"))))
+    @functools.cache  # many files import the same names
+    def find(name: str, bases: frozenset[Path] = roots) -> None:
+        """Queue the module ``name`` and its parent packages."""
+        if not LOCAL_MODULE.fullmatch(name):
+            return
+        find(name.rpartition(".")[0], bases)
+        for base in bases:
+            stem = os.path.join(base, *name.split("."))
+            pending.extend(map(Path, filter(os.path.isfile, (f"{stem}.py", f"{stem}/__init__.py"))))
 
     find(place)
     if task.pickled:  # it names its modules among any number of other strings
@@ -57,7 +60,7 @@ def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:
             if path.name == "__init__.py":  # the modules of a package are often imported by computed names
                 pending.extend(path.parent.glob("*.py"))
             for name, level in imported_names(sources[file]):
-                find(name, {path.parents[level - 1]} if level else roots)
+                find(name, frozenset([path.parents[level - 1]]) if level else roots)
     return sources
 
 

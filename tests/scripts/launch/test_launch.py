@@ -83,6 +83,7 @@ def test_torchrun_starts_it_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.cold
 @pytest.mark.parametrize(
     ("script", "status", "said"),
     [
