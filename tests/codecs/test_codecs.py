@@ -182,6 +182,18 @@ def test_topk_takes_the_largest_and_exactly_as_many(numel: int, ratio: float, se
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("spec", SPECS)
+def test_a_payload_contains_no_uninitialized_memory(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    x = torch.randn(301, generator=torch.Generator().manual_seed(0))  # top-k pads its three values
+    empty = torch.empty
+
+    def payload(leftover: int) -> Tensor:
+        monkeypatch.setattr(torch, "empty", lambda *args, **kwargs: empty(*args, **kwargs).fill_(leftover))
+        return make(spec, len(x)).encode(x, KEYS)
+
+    assert torch.equal(payload(1), payload(2))
+
+
 def test_topk_of_many_values_is_exact_too() -> None:
     x = given_tensor(2_000_003).numpy()
     k = 20_001

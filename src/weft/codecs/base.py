@@ -201,5 +201,6 @@ class Scratch:
     def __call__(self, what: str, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
         held = self._held.get(what)
         if held is None or len(held) < numel or held.dtype != dtype or held.device != device:
-            held = self._held[what] = torch.empty(numel, dtype=dtype, device=device)
+            # Encoders do not write a payload's padding, which must not expose the process's memory.
+            held = self._held[what] = torch.zeros(numel, dtype=dtype, device=device)
         return held[:numel]
