@@ -14,10 +14,10 @@ import pytest
 from tests.support.torchrun import wait_for
 
 from weft.cli import exit_status
-from weft.clusters.agents.versions import versions
 from weft.clusters import torchrun
 from weft.clusters.agents.agent import RemoteAgent
 from weft.clusters.agents.session import AgentSession, Node
+from weft.clusters.agents.versions import versions
 from weft.clusters.base import Exited, MemberSpec
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.launchers import PLAIN

@@ -8,9 +8,6 @@ from tests.compatibility.stored import RELEASES, releases_with
 
 #: Changes between the commits of 0.1.0. Do not add to them.
 CHANGED_WITHIN_FIRST_VERSION = {
-    # Undocumented properties, now has_personal_params and is_stateful
-    "weft.Personal.stays was removed",
-    "weft.Server.remembers was removed",
     # The later form was released too, so restoring the earlier one would break other programs.
     "weft.AllReduce: shared_step is no longer positional parameter 5",
     "weft.AllReduce: overlap is no longer positional parameter 6",
