@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import re
 import sys
 
@@ -10,6 +9,8 @@ import sys
 def installed_version(library: str) -> str:
     if version := getattr(sys.modules.get(library), "__version__", None):
         return str(version)
+    import importlib.metadata  # slow to import, and every helper process imports this module
+
     try:
         return importlib.metadata.version(library)
     except importlib.metadata.PackageNotFoundError:
