@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import copy
 import math
+from enum import IntFlag
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from weft.codecs.spec import NONE
+from weft.comm.link import all_gather_object
 from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
@@ -20,6 +22,17 @@ from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.update import Update
 from weft.scripts.script_model import ScriptModel
+
+
+class PassFlag(IntFlag):
+    """Facts about one worker's backward pass.
+
+    A script reports no loss, so these flags take its place in ``report.losses`` and cost no collective.
+    """
+
+    OUTDATED = 1  # a gradient has changed after its bucket was sent
+    INCOMPLETE = 2  # some parameters have had no gradient since the forward pass
+    CONTINUED = 4  # an earlier backward pass has been synchronized since the forward pass
 
 
 def gradient_exchange(replica: ScriptModel, facts: Facts) -> GradientAllReduce:
@@ -47,6 +60,9 @@ def average(exchange: GradientAllReduce, update: Update) -> Update | None:
         mean = exchange.gradients_unless(overflows, update)
     else:
         exchange.link.all_reduce([overflows])
+        if overflows:
+            report = exchange.replica.report
+            report.losses = all_gather_object(exchange.link, report.losses[0])
         mean = None if overflows else exchange.gradients(update)
     if mean is None:
         for tensor in update.tensors():
@@ -88,13 +104,16 @@ class RepeatableAllReduce(OverlappedAllReduce):
             sender.add(name, torch.zeros(()) if gradient is None else gradient.to_dense())
 
     def gradients(self, update: Update) -> Update:
-        # A script reports no loss, so the flag takes its place in the exchange and costs no collective.
         report = self.replica.report
-        report.losses = [float(self._is_outdated)]
+        flags = int(report.losses[0])
+        if self._is_outdated:
+            flags |= PassFlag.OUTDATED
+        report.losses = [float(flags)]
         self._is_outdated = False
         mean = super().gradients(update)
-        if any(report.losses):
+        if any(int(each) & PassFlag.OUTDATED for each in report.losses):
             self._revert()
+            report.losses = [float(flags)]
             mean = super().gradients(update)
         return mean
 

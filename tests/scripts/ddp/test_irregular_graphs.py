@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from unittest import mock
@@ -13,6 +14,8 @@ from tests.support.script_workers import init_process_group, on_workers, this_pr
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.checkpoint import checkpoint
+
+from weft.errors import Incompatible
 
 pytestmark = pytest.mark.multiprocess
 
@@ -59,7 +62,7 @@ def reuses_c_late(net, x, step, rank):
 
 
 def varies(net, x, step, rank):
-    """Rank 0 keeps the reducer until the last step. Rank 1 has another graph in every step."""
+    """Rank 0 has a regular graph until the last step. Rank 1 has another graph in every step."""
     graphs = [regular, regular, never_uses_b, checkpoints_b_twice, regular, checkpoints_b, never_uses_b]
     graph = graphs[step] if rank == 1 or step == STEPS - 1 else regular
     return graph(net, x, step, rank)
@@ -70,6 +73,10 @@ def looks_up_sometimes(net, x, step, rank):
     if step != 3 and (step + rank) % 3:
         output = output + net.table(x[:, :5].argmax(1))
     return output
+
+
+def looks_up_a_plain_parameter(net, x, step, rank):
+    return net.c(net.a(x).tanh()) + nn.functional.embedding(x.argmax(1), net.b.weight, sparse=True) + net.b.bias
 
 
 def has_two_heads(net, x, step, rank):
@@ -100,6 +107,29 @@ def one_pass_per_output(model, batch, no_sync):
 def avoids_the_patched_backward(model, batch, no_sync):
     backward = getattr(torch.autograd.backward, "__wrapped__", torch.autograd.backward)
     backward(model(*batch).square().mean())
+
+
+def runs_in_a_thread(model, batch, no_sync):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(model(*batch).square().mean().backward).result()
+
+
+def creates_a_graph(model, batch, no_sync):
+    model(*batch).square().mean().backward(create_graph=True)
+
+
+def regularizes_separately(model, batch, no_sync):
+    one_pass(model, batch, no_sync)
+    torch.ones((), requires_grad=True).backward()  # a pass of another model
+    next(model.parameters()).square().mean().backward()
+
+
+def discards_a_local_pass(model, batch, no_sync):
+    """The discarded pass uses a parameter that the synchronized pass leaves out."""
+    net = getattr(model, "module", model)
+    net.b(batch[0]).sum().backward()
+    net.b.zero_grad()
+    one_pass(model, batch, no_sync)
 
 
 @dataclass
@@ -217,9 +247,15 @@ CHANGING = {
     "unused with no_sync": Case(never_uses_b, backward=accumulates),
     "unused output": Case(has_two_heads, backward=ignores_the_second_output),
     "own reference to backward": Case(checkpoints_b_twice, backward=avoids_the_patched_backward),
+    "unused with own reference to backward": Case(never_uses_b, backward=avoids_the_patched_backward),
+    "unused in a thread": Case(never_uses_b, backward=runs_in_a_thread),
+    "unused after a discarded pass": Case(never_uses_b, FIND_UNUSED, discards_a_local_pass),
+    "sparse gradient of a plain parameter": Case(looks_up_a_plain_parameter),
 }
 UNCOMPRESSED = {
     "one pass per output": Case(has_two_heads, backward=one_pass_per_output),
+    "varying with a separate regularizer": Case(varies, backward=regularizes_separately),
+    "create_graph": Case(regular, backward=creates_a_graph),
     "sparse": Case(looks_up_sometimes),
     "sparse with find_unused_parameters": Case(looks_up_sometimes, FIND_UNUSED),
 }
@@ -280,3 +316,16 @@ def test_a_pass_of_one_rank_after_the_step_stays_local(tmp_path):
         return net.a.weight.grad is not None
 
     assert on_workers(script, tmp_path, WORKERS) == [True, False]
+
+
+def test_different_numbers_of_backward_calls_are_an_error(tmp_path):
+    def script():
+        init_process_group()
+        model = DDP(Net(has_two_heads))
+        for step in range(2):
+            losses = [output.sum() for output in model(*batch_of(step, dist.get_rank()))]
+            for loss in losses if dist.get_rank() == 0 else [sum(losses)]:
+                loss.backward(retain_graph=True)
+
+    with pytest.raises(Incompatible, match="different numbers of backward"):
+        on_workers(script, tmp_path, WORKERS)

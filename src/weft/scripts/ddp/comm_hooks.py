@@ -13,11 +13,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from weft.codecs.spec import NONE
 from weft.comm.link import Link
+from weft.errors import Incompatible
 from weft.patterns.facts import Facts
 from weft.patterns.training.collected_gradients import coalesced, collect_gradients
 from weft.patterns.update import Dense, Update
 from weft.scripts.ddp.reducer import GradientWatcher, reduced_parameters
 from weft.scripts.gradient_exchange import (
+    PassFlag,
     RepeatableAllReduce,
     average,
     codec_state,
@@ -36,6 +38,7 @@ class CommHook:
 
     Args:
         on_due: Called when a backward pass produces its first gradients to synchronize.
+        is_intercepted: See ``GradientWatcher``.
 
     Attributes:
         is_due: Whether the current backward pass has produced gradients to synchronize.
@@ -46,7 +49,13 @@ class CommHook:
     averages_buffers = True
 
     def __init__(
-        self, ddp: DistributedDataParallel, facts: Facts, link: Link, recorder: Recorder, on_due: Callable[[], None]
+        self,
+        ddp: DistributedDataParallel,
+        facts: Facts,
+        link: Link,
+        recorder: Recorder,
+        on_due: Callable[[], None],
+        is_intercepted: Callable[[], bool],
     ) -> None:
         self.wrapper = weakref.ref(ddp)
         self.link = link
@@ -65,7 +74,7 @@ class CommHook:
         facts = msgspec.structs.replace(facts, params=params, buffers=buffers)
         self.replica = ScriptModel(ddp.module, recorder.config, facts, link, recorder.emit, ignored)
         self.start(ddp, facts)
-        self.watcher = GradientWatcher(ddp, self._on_gradients)
+        self.watcher = GradientWatcher(ddp, self._on_gradients, is_intercepted)
 
     def start(self, ddp: DistributedDataParallel, facts: Facts) -> None:
         """Create the exchange."""
@@ -82,6 +91,7 @@ class CommHook:
     def after_backward(self) -> None:
         """Called after the outermost backward pass, if ``is_due``."""
         self.is_due = False
+        self.watcher.after_synchronizing(continues=self.watcher.is_incomplete)
 
     def after_failed_backward(self) -> None:
         self.watcher.after_failed_backward()
@@ -139,11 +149,18 @@ class AllReduceHook(CommHook):
 
     @torch.no_grad()
     def after_backward(self) -> None:
+        own_flags = PassFlag(0)
+        if self.watcher.is_incomplete:
+            own_flags |= PassFlag.INCOMPLETE
+        if self.watcher.is_continued:
+            own_flags |= PassFlag.CONTINUED
         super().after_backward()
         replica = self.replica
         own = collect_gradients(replica.params, replica.sparse, replica.no_gradients())
+        replica.report.losses = [float(own_flags)]
         mean = average(self.exchange, own)
         self.is_used = True
+        self._agree_on_next_pass([int(each) for each in replica.report.losses])
         if mean is None:  # a gradient has overflowed, and ``own`` is filled with NaN
             self._store(own)
             return
@@ -153,6 +170,15 @@ class AllReduceHook(CommHook):
             self._sample = self._sample_gradients()
         if self._is_uncommitted and not self.steps:
             self._checksum = checksum_of_trained(replica)
+
+    def _agree_on_next_pass(self, flags: list[int]) -> None:
+        """Synchronize a further backward pass on all workers if any of them lacks gradients, and otherwise on none."""
+        if len({each & PassFlag.CONTINUED for each in flags}) > 1:
+            raise Incompatible(
+                "The workers make different numbers of backward() calls after one forward pass. Weft averages the "
+                "gradients after each call. Add up the losses, and call backward() once."
+            )
+        self.watcher.after_synchronizing(continues=any(each & PassFlag.INCOMPLETE for each in flags))
 
     def _store(self, update: Update) -> None:
         """Copy ``update`` into ``grad``. Dense tensors are reused, because the script may hold references."""

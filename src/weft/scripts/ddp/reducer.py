@@ -1,8 +1,8 @@
 """Follows the gradients of a ``DistributedDataParallel`` wrapper through the backward pass.
 
 torch's reducer does this as long as every parameter gets exactly one gradient. It cannot follow a reentrant backward
-pass, a pass that leaves out parameters, or a retry after an error. When one of these happens, Weft bypasses the reducer
-for the rest of the run, and uses an autograd hook on each parameter instead.
+pass, a pass that leaves out parameters, an unexpected sparse gradient, or a retry after an error. When one of these
+happens, Weft bypasses the reducer for the rest of the run, and uses an autograd hook on each parameter instead.
 
 The reducer never communicates, so each worker can make this switch on its own and in the middle of a pass.
 """
@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch._C._distributed_c10d import GradBucket, _register_comm_hook
 from torch._compile import _disable_dynamo
@@ -57,20 +58,33 @@ class GradientWatcher:
     Args:
         on_gradients: Called with parameters whose gradients are ready. A parameter may be reported several times in
             one pass, or not at all, and the list may be empty.
+        is_intercepted: Returns whether the current pass runs inside Weft's wrapper of ``torch.autograd.backward``.
 
     Attributes:
         is_bypassing: Whether autograd hooks have taken the place of the reducer.
+        is_continued: Whether an earlier backward pass has been synchronized since the latest forward pass.
     """
 
-    def __init__(self, ddp: DistributedDataParallel, on_gradients: Callable[[list[Tensor]], None]) -> None:
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        on_gradients: Callable[[list[Tensor]], None],
+        is_intercepted: Callable[[], bool],
+    ) -> None:
         self.wrapper = weakref.ref(ddp)
         self.is_bypassing = False
+        self.is_continued = False
         self._on_gradients = on_gradients
+        self._is_intercepted = is_intercepted
         self._parameters, is_sparse = ddp._build_params_for_reducer()
         self._finds_unused = ddp.find_unused_parameters
         # These nodes cannot be looked up later if the script freezes a parameter.
         self._accumulators = [get_gradient_edge(p).node for p in self._parameters]
         self._handles: list[RemovableHandle] = []
+        self._first_gradient_hooks = [
+            node.register_prehook(partial(self._before_first_gradient, index, is_sparse[index]))
+            for index, node in enumerate(self._accumulators)
+        ]
         self._is_armed = False  # whether the next gradients are to be synchronized
         self._arrived: set[int] = set()  # the IDs of the parameters that have been reported since it was armed
         self._has_begun = False  # whether a backward pass has reached the wrapper since then
@@ -94,7 +108,11 @@ class GradientWatcher:
         self._reset_reducer()
 
     def arm(self) -> None:
-        """Expect gradients to synchronize. The wrapper or a framework has just prepared the reducer for them."""
+        """Expect gradients to synchronize. The wrapper or a framework is about to prepare the reducer for them."""
+        if self._finds_unused and not self.is_bypassing and (ddp := self.wrapper()) is not None:
+            # The reducer rejects a parameter that an unsynchronized pass has used, if its gradient is None again.
+            ddp.reducer._reset_state()
+        self.is_continued = False
         self._is_armed = True
         self._has_begun = False
         self._has_failed = False
@@ -106,15 +124,22 @@ class GradientWatcher:
             self._is_armed = False
 
     def after_backward(self) -> None:
-        """End a backward pass of any model.
-
-        If gradients are missing, the script may compute them in another pass. That pass is then reported too.
-        """
+        """End a backward pass of any model."""
         if self._is_reducer_unfinished():
             self.bypass_reducer()
         self._reset_reducer()
-        if self._has_begun and (self._finds_unused or len(self._arrived) == len(self._parameters)):
-            self._is_armed = False
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether gradients are missing, which the script may still compute in another backward pass."""
+        return not self._finds_unused and len(self._arrived) < len(self._parameters)
+
+    def after_synchronizing(self, continues: bool) -> None:
+        """Decide whether another backward pass is reported too, if it comes before the next forward pass or step."""
+        self._is_armed = continues
+        self.is_continued = continues
+        if continues:
+            self.bypass_reducer()
 
     def after_failed_backward(self) -> None:
         """Discard the unfinished pass, so that the script can retry it with or without a new forward pass."""
@@ -125,6 +150,15 @@ class GradientWatcher:
         self._arrived.clear()
 
     # -- following the reducer
+
+    def _before_first_gradient(self, index: int, expects_sparse: bool, gradients: tuple[Tensor | None, ...]) -> None:
+        """Bypass the reducer if it cannot follow this kind of pass. Each parameter is checked once, to save time."""
+        self._first_gradient_hooks[index].remove()
+        is_sparse = gradients[0] is not None and gradients[0].is_sparse
+        creates_graph = torch.is_grad_enabled()
+        # In a pass that is not intercepted, Weft would never learn that the reducer waits for an unused parameter.
+        if (is_sparse and not expects_sparse) or creates_graph or not self._is_intercepted():
+            self.bypass_reducer()
 
     def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         if not self.is_bypassing:  # Lightning flushes the buckets of a static graph even if the reducer is bypassed
@@ -186,7 +220,7 @@ class GradientWatcher:
 
     def remove(self) -> None:
         """Give the wrapper a new reducer for the same parameters, because torch cannot unregister a hook."""
-        for handle in self._handles:
+        for handle in self._handles + self._first_gradient_hooks:
             handle.remove()
         if (ddp := self.wrapper()) is None:
             return

@@ -109,7 +109,7 @@ class DDPRun:
         self._retire_hooks(ddp)
         link = open_model_link(self.rendezvous, config, facts, ddp.device)
         kind = LocalModel if self.is_local else AllReduceHook
-        self.hooks.append(kind(ddp, facts, link, self.recorder, self._await_end_of_backward))
+        self.hooks.append(kind(ddp, facts, link, self.recorder, self._await_end_of_backward, lambda: self.in_backward))
         self._transport = link.transport
         self.process.send({"has_hook": True})
         self._watch_links()
