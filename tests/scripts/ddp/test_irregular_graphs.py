@@ -268,6 +268,7 @@ def test_reentrant_checkpoints_and_unused_parameters_match_one_process(tmp_path)
 
 
 @pytest.mark.parametrize("overlap", [pytest.param("off", marks=pytest.mark.ci), "on"])
+@pytest.mark.filterwarnings("ignore:Using backward")
 def test_graphs_may_differ_between_ranks_and_steps(tmp_path, overlap):
     cases = BASIC | CHANGING | UNCOMPRESSED
     assert_matches_one_process(tmp_path, f"allreduce overlap={overlap}", cases, partial(SGD, momentum=0.5))
@@ -329,3 +330,10 @@ def test_different_numbers_of_backward_calls_are_an_error(tmp_path):
 
     with pytest.raises(Incompatible, match="different numbers of backward"):
         on_workers(script, tmp_path, WORKERS)
+
+
+def test_a_second_output_that_would_stay_local_is_still_an_error(tmp_path):
+    """With ``find_unused_parameters``, DDP synchronizes only the first pass."""
+    cases = {"one pass per output": Case(has_two_heads, FIND_UNUSED, one_pass_per_output)}
+    with pytest.raises(RuntimeError, match="gradient which is undefined"):
+        train_on_workers(tmp_path, "allreduce", cases, SGD)

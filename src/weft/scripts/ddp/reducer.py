@@ -109,9 +109,6 @@ class GradientWatcher:
 
     def arm(self) -> None:
         """Expect gradients to synchronize. The wrapper or a framework is about to prepare the reducer for them."""
-        if self._finds_unused and not self.is_bypassing and (ddp := self.wrapper()) is not None:
-            # The reducer rejects a parameter that an unsynchronized pass has used, if its gradient is None again.
-            ddp.reducer._reset_state()
         self.is_continued = False
         self._is_armed = True
         self._has_begun = False
@@ -122,11 +119,16 @@ class GradientWatcher:
         """Stop expecting the gradients that an incomplete or failed backward pass has left out."""
         if self._has_begun or self._has_failed:
             self._is_armed = False
+        self._has_begun = False
 
     def after_backward(self) -> None:
         """End a backward pass of any model."""
         if self._is_reducer_unfinished():
             self.bypass_reducer()
+        elif self._finds_unused and not (self._is_armed or self._has_begun):
+            # The reducer remembers the parameters that a local pass has used, and raises an error if the script
+            # discards their gradients. That error is kept for a pass between the synchronized one and the step.
+            self._needs_reset = True
         self._reset_reducer()
 
     @property
@@ -210,7 +212,7 @@ class GradientWatcher:
                 parameter.grad = None
 
     def _reset_reducer(self) -> None:
-        """Clean up after the pass in which the reducer was bypassed. It would reject the next forward pass."""
+        """Clean up after a pass that would make the reducer reject the next one."""
         for parameter, gradient in self._set_aside:
             parameter.grad = gradient
         self._set_aside = []
