@@ -12,7 +12,7 @@ import math
 import re
 import types
 import typing
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from weft.errors import ConfigError, UnknownName, WeftError
@@ -101,7 +101,7 @@ def convert(cls: type, raw: Mapping[str, Any], what: str) -> dict[str, Any]:
     if isinstance(raw, CommandLineOptions):
         raw = {key: _infer_type(value, fields[key][0]) for key, value in raw.items()}
     raw = {key: _nested(fields[key][0], value, f"{key} of {what}") for key, value in raw.items()}
-    model = _validator(cls, frozenset(raw))
+    model = _validator(cls, fields, raw)
     try:
         checked = model.model_validate({k: _from_text(v, fields[k][0]) for k, v in raw.items()})
     except pydantic.ValidationError as error:
@@ -112,16 +112,30 @@ def convert(cls: type, raw: Mapping[str, Any], what: str) -> dict[str, Any]:
     return {name: getattr(checked, name) for name in fields if name in raw}
 
 
+def _validator(cls: type, fields: Mapping[str, tuple[Any, Any]], given: Collection[str]) -> Any:
+    """Return a pydantic model of the given and the required options. Building it takes far longer than validating.
+
+    The cache's key includes the options, because a notebook's autoreload changes a class in place.
+    """
+    from pydantic.fields import FieldInfo
+
+    options = tuple(
+        (name, annotation, default if isinstance(default, FieldInfo) else ...)
+        for name, (annotation, default) in fields.items()
+        if name in given or default is inspect.Parameter.empty or isinstance(default, FieldInfo)
+    )
+    try:
+        hash(options)
+    except TypeError:
+        return _create_validator.__wrapped__(cls, options)
+    return _create_validator(cls, options)
+
+
 @functools.lru_cache(maxsize=256)
-def _validator(cls: type, given: frozenset[str]) -> Any:
-    """Return a pydantic model of the given and the required options. Building it takes far longer than validating."""
+def _create_validator(cls: type, options: tuple[tuple[str, Any, Any], ...]) -> Any:
     import pydantic
 
-    definitions: dict[str, Any] = {
-        name: (annotation, ...)
-        for name, (annotation, default) in _fields(cls).items()
-        if name in given or default is inspect.Parameter.empty
-    }
+    definitions: dict[str, Any] = {name: (annotation, default) for name, annotation, default in options}
     config = pydantic.ConfigDict(extra="forbid", arbitrary_types_allowed=True, coerce_numbers_to_str=True)
     return pydantic.create_model(cls.__name__, __config__=config, **definitions)
 
@@ -192,7 +206,6 @@ def _docs(cls: type) -> dict[str, str]:
     return docs
 
 
-@functools.lru_cache(maxsize=256)
 def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
     if cls.__init__ is object.__init__:  # type: ignore[misc]
         return {}
