@@ -132,6 +132,18 @@ def discards_a_local_pass(model, batch, no_sync):
     one_pass(model, batch, no_sync)
 
 
+def casts_and_casts_back(model, batch, no_sync):
+    """As a script does that evaluates in lower precision."""
+    net = getattr(model, "module", model)
+    if batch[1] in (2, 4) and net.b.weight.grad is None:
+        weight = net.b.weight.detach().clone()
+        bias = net.b.bias.detach().clone()
+        net.b.float().double()
+        net.b.weight.data.copy_(weight)  # undoes the rounding, which would differ between local models
+        net.b.bias.data.copy_(bias)
+    one_pass(model, batch, no_sync)
+
+
 @dataclass
 class Case:
     graph: Callable
@@ -255,6 +267,7 @@ CHANGING = {
 UNCOMPRESSED = {
     "one pass per output": Case(has_two_heads, backward=one_pass_per_output),
     "varying with a separate regularizer": Case(varies, backward=regularizes_separately),
+    "cast and cast back": Case(regular, backward=casts_and_casts_back),
     "create_graph": Case(regular, backward=creates_a_graph),
     "sparse": Case(looks_up_sometimes),
     "sparse with find_unused_parameters": Case(looks_up_sometimes, FIND_UNUSED),

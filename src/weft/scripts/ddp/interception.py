@@ -123,6 +123,8 @@ class Interception:
         patches.around(dataloader._BaseDataLoaderIter, "__next__", self._load)
         for name in ("train", "state_dict", "load_state_dict", "cpu", "__getstate__"):
             patches.before(nn.Module, name, partial(self._before_use, name))
+        for name in ("to", "type", "cpu", "half", "bfloat16", "float", "double"):
+            patches.before(nn.Module, name, self._before_cast)
         register_optimizer_step_post_hook(eager(self._after_step))
         capture_framework_logs(patches, self.process.log)
         if self.process.spec is not None and self.process.spec.recovers:
@@ -180,6 +182,10 @@ class Interception:
             return
         if method != "train" or not next(iter((*args, *kwargs.values())), True):
             self.run.before_use(module, method)
+
+    def _before_cast(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> None:
+        if not torch.compiler.is_compiling() and self.process.run is not None:
+            self.run.before_cast(module)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         if self.patches.is_active and self.process.is_main_thread:

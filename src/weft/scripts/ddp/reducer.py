@@ -63,6 +63,7 @@ class GradientWatcher:
     Attributes:
         is_bypassing: Whether autograd hooks have taken the place of the reducer.
         is_continued: Whether an earlier backward pass has been synchronized since the latest forward pass.
+        may_be_cast: Whether the script may have changed a parameter's dtype or device since the latest forward pass.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class GradientWatcher:
         self.wrapper = weakref.ref(ddp)
         self.is_bypassing = False
         self.is_continued = False
+        self.may_be_cast = False
         self._on_gradients = on_gradients
         self._is_intercepted = is_intercepted
         self._parameters, is_sparse = ddp._build_params_for_reducer()
@@ -101,6 +103,8 @@ class GradientWatcher:
 
     def before_forward(self, ddp: DistributedDataParallel) -> None:
         self.stop_waiting()
+        if self.may_be_cast:
+            self._follow_new_accumulators()
         if ddp.static_graph:
             # The reducer would count the gradients of the first pass, and reject later passes that differ.
             self.bypass_reducer()
@@ -197,8 +201,25 @@ class GradientWatcher:
             self._needs_reset = True
         self.is_bypassing = True
         ddp.reducer._remove_autograd_hooks()
+        self._hook_accumulators()
+
+    def _hook_accumulators(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
         for parameter, node in zip(self._parameters, self._accumulators, strict=True):
             self._handles.append(node.register_hook(partial(self._on_gradient, parameter)))
+
+    def _follow_new_accumulators(self) -> None:
+        """Handle a round trip such as ``model.half().float()``, which replaces the nodes that the reducer watches."""
+        self.may_be_cast = False
+        nodes = [
+            get_gradient_edge(parameter).node if parameter.requires_grad else node
+            for parameter, node in zip(self._parameters, self._accumulators, strict=True)
+        ]
+        if nodes != self._accumulators:
+            self._accumulators = nodes
+            self.bypass_reducer()
+            self._hook_accumulators()
 
     def _on_gradient(self, parameter: Tensor, *_: Any) -> None:
         if self._is_armed:

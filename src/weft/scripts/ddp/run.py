@@ -190,6 +190,11 @@ class DDPRun:
                 hook.watcher.arm()
                 self._awaits_backward = False  # an earlier pass may have failed
 
+    def before_cast(self, module: nn.Module) -> None:
+        for hook in self.hooks:
+            if any(id(p) in hook.parameters for p in module.parameters()):
+                hook.watcher.may_be_cast = True
+
     def before_nested_backward(self) -> None:
         for hook in self.hooks:
             hook.watcher.bypass_reducer()
