@@ -232,6 +232,7 @@ def free_port() -> str:
 
 
 @pytest.mark.multiprocess
+@pytest.mark.cold  # it finds rank 0 by its environment in /proc
 def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
     """Kill rank 0 mid-run. A static rendezvous has no id, so torchrun's process identifies the run directory."""
     meet = ["--master-port", free_port()]

@@ -6,7 +6,7 @@ work as usual. Each command keeps a fresh copy of the template as a child, from 
 
 A command starts in a new interpreter if a fork cannot reproduce it, for example because of an interpreter option or a
 variable that is read on import. These differences remain: ``/proc`` shows the template's command line and environment,
-torch starts with one thread, and all processes share a hash seed.
+the command has that extra child, torch starts with one thread, and all processes share a hash seed.
 
 This file is also the template's program, so it imports nothing from ``tests``.
 """

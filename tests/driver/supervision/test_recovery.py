@@ -21,8 +21,6 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import delay, freeze, kill, raise_error
 
-pytestmark = pytest.mark.warm
-
 #: The promise is 2 s. A test catches hangs; on a busy machine it allows ten times that.
 GONE_S = 20.0
 JOB = {"task": "digits-mlp", "workers": 3, "steps": 60, "batch": 60, "save_every": 20, "seed": 5}
