@@ -109,6 +109,16 @@ class ForkedProcessHandle(ProcessHandle):
         raise LookupError(f"Process {self.spec.member} is not in a group named {group!r}.")
 
 
+def rebuild_thread_pool() -> None:
+    """Replace torch's thread pool, which a fork invalidates.
+
+    torch would do it on first use, but without a lock. In the first backward pass, the autograd threads of several GPUs
+    would race for it and abort the process.
+    """
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(torch.get_num_threads())
+
+
 def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -> NoReturn:
     """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
     code = 1
@@ -116,6 +126,7 @@ def run_child(handle: ForkedProcessHandle, namespace: NetworkNamespace | None) -
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
         if handle.spec.device == "cpu":  # otherwise torch's optimizers create a CUDA context in every CPU worker
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        rebuild_thread_pool()
         if namespace is not None:
             if handle.spec.payload.get("gateway"):  # it cannot be reached from another namespace
                 shared_client(handle.spec.payload["gateway"])

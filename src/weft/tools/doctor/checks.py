@@ -315,7 +315,8 @@ class Examiner(Observer):
                 if interrupts.count:  # the signal came too late to stop the run
                     raise Interrupted("Stopped.")
                 payload = {"options": options, "folder": folder, "config": {"device": "cpu"}}
-                difference = call(session.local, self, "weft.tools.doctor.task:compare", payload)["difference"]
+                reply = call(session.local, self, "weft.tools.doctor.task:compare", payload, who="check's")
+                difference = reply["difference"]
             except BaseException:
                 self.close()  # stop all writers before the folder is removed
                 raise
