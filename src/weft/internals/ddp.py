@@ -6,6 +6,7 @@ UNMODIFIED_SCRIPTS = Feature(
     "Running an unmodified script",
     {
         "torch": "_foreach_copy_",
+        "torch:Tensor": "_base",
         "torch._C": "_current_graph_task_id",
         "torch._C._distributed_c10d": "GradBucket PrefixStore Reducer TCPStore _create_work_from_future "
         "_register_comm_hook",

@@ -84,6 +84,10 @@ def has_two_heads(net, x, step, rank):
     return net.b(x), net.c(x)
 
 
+def has_three_towers(net, x, step, rank):
+    return net.a(x), net.b(x), net.c(x)
+
+
 def one_pass(model, batch, no_sync):
     model(*batch).square().mean().backward()
 
@@ -102,6 +106,22 @@ def ignores_the_second_output(model, batch, no_sync):
 def one_pass_per_output(model, batch, no_sync):
     for output in model(*batch):
         output.square().mean().backward(retain_graph=True)
+
+
+def divides_the_pass_unevenly(model, batch, no_sync):
+    """Each rank makes between one and three calls, and never as many as the other rank."""
+    _, step, rank = batch
+    losses = [output.square().mean() for output in model(*batch)]
+    separate = (step + rank) % 3
+    for loss in [*losses[:separate], sum(losses[separate:])]:
+        loss.backward()
+
+
+def divides_the_pass_by_inputs(model, batch, no_sync):
+    net = getattr(model, "module", model)
+    loss = model(*batch).square().mean()
+    for part in [net.c, net.b, net.a] if batch[2] else [net]:
+        loss.backward(inputs=part.parameters(), retain_graph=True)
 
 
 def avoids_the_patched_backward(model, batch, no_sync):
@@ -257,6 +277,10 @@ CHANGING = {
     "varying with no_sync": Case(varies, backward=accumulates),
     "varying with no_sync and find_unused_parameters": Case(varies, FIND_UNUSED, accumulates),
     "unused with no_sync": Case(never_uses_b, backward=accumulates),
+    "uneven calls for disjoint parameters": Case(has_three_towers, backward=divides_the_pass_unevenly),
+    "uneven calls with small buckets": Case(has_three_towers, {"bucket_cap_mb": 0.01}, divides_the_pass_unevenly),
+    "uneven calls with inputs": Case(regular, backward=divides_the_pass_by_inputs),
+    "unused tower": Case(has_three_towers, backward=ignores_the_second_output),
     "unused output": Case(has_two_heads, backward=ignores_the_second_output),
     "own reference to backward": Case(checkpoints_b_twice, backward=avoids_the_patched_backward),
     "unused with own reference to backward": Case(never_uses_b, backward=avoids_the_patched_backward),
@@ -332,7 +356,42 @@ def test_a_pass_of_one_rank_after_the_step_stays_local(tmp_path):
     assert on_workers(script, tmp_path, WORKERS) == [True, False]
 
 
-def test_different_numbers_of_backward_calls_are_an_error(tmp_path):
+@pytest.mark.parametrize("action", ["read", "collective", "evaluate", "flat buffer", "exit"])
+def test_an_incomplete_pass_is_averaged_before_the_script_continues(tmp_path, action):
+    """Rank 0 has all gradients, so it waits in backward() for rank 1, which could still make another call."""
+
+    def graph(net, x, step, rank):
+        return (never_uses_b if rank else regular)(net, x, step, rank)
+
+    def script():
+        init_process_group()
+        net = Net(graph)
+        net.register_buffer("broadcast", torch.zeros(1))
+        model = DDP(net)
+        batch = batch_of(0, dist.get_rank())
+        if action == "flat buffer":
+            flat = torch.zeros(2, WIDTH, dtype=torch.float64)
+            net.b.bias.grad = flat[0]
+        one_pass(model, batch, None)
+        if action == "collective":
+            dist.barrier()
+        elif action == "evaluate":
+            with torch.inference_mode():
+                model(*batch)
+        elif action == "flat buffer":
+            return flat[0].clone()
+        elif action == "exit" and dist.get_rank() == 1:
+            return None
+        return net.b.bias.grad.mul_(1)  # fails for a tensor that was created in inference mode
+
+    reference = Net(regular)
+    one_pass(reference, batch_of(0, 0), None)
+    mean = reference.b.bias.grad / WORKERS
+    expected = [mean, None if action == "exit" else mean]
+    torch.testing.assert_close(on_workers(script, tmp_path, WORKERS), expected, rtol=0, atol=1e-12)
+
+
+def test_different_numbers_of_calls_for_shared_parameters_are_an_error(tmp_path):
     def script():
         init_process_group()
         model = DDP(Net(has_two_heads))

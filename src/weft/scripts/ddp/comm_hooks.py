@@ -176,7 +176,8 @@ class AllReduceHook(CommHook):
         if len({each & PassFlag.CONTINUED for each in flags}) > 1:
             raise Incompatible(
                 "The workers make different numbers of backward() calls after one forward pass. Weft averages the "
-                "gradients after each call. Add up the losses, and call backward() once."
+                "gradients after each call if the calls share parameters, or if the script has left parameters unused "
+                "or has read gradients between calls. Add up the losses, and call backward() once."
             )
         self.watcher.after_synchronizing(continues=any(each & PassFlag.INCOMPLETE for each in flags))
 
@@ -206,7 +207,7 @@ class AllReduceHook(CommHook):
         self._committed = codec_state(self.exchange)
 
     def before_gradients(self) -> None:
-        if not self._is_uncommitted:
+        if self.is_due or not self._is_uncommitted:
             return
         if not self.steps and checksum_of_trained(self.replica) != self._checksum:  # the script updates them by hand
             self._commit()

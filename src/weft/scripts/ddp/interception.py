@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from torch import nn
 from torch._C._distributed_c10d import PrefixStore, Reducer, TCPStore
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import dataloader
 
 from weft.clusters.base import resolve
@@ -125,6 +125,7 @@ class Interception:
             patches.before(nn.Module, name, partial(self._before_use, name))
         for name in ("to", "type", "cpu", "half", "bfloat16", "float", "double"):
             patches.before(nn.Module, name, self._before_cast)
+        register_optimizer_step_pre_hook(eager(self._before_step))
         register_optimizer_step_post_hook(eager(self._after_step))
         capture_framework_logs(patches, self.process.log)
         if self.process.spec is not None and self.process.spec.recovers:
@@ -156,8 +157,9 @@ class Interception:
         if is_nested or not self.process.is_main_thread:
             backward(*args, **kwargs)
             return
-        for hook in self.run.hooks:
-            hook.before_gradients()
+        if isinstance(kwargs.get("inputs"), Iterator):  # Weft may read it too
+            kwargs["inputs"] = tuple(kwargs["inputs"])
+        self.run.before_backward(*args, **kwargs)
         self.run.in_backward = True
         try:
             backward(*args, **kwargs)
@@ -167,7 +169,7 @@ class Interception:
             raise
         finally:
             self.run.in_backward = False
-        self.run.after_backward()
+        self.run.after_backward(*args, **kwargs)
 
     def _load(self, load: Callable[[Any], Any], iterator: Any) -> Any:
         began_s = time.perf_counter()
@@ -186,6 +188,10 @@ class Interception:
     def _before_cast(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> None:
         if not torch.compiler.is_compiling() and self.process.run is not None:
             self.run.before_cast(module)
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        if self.patches.is_active and self.process.run is not None:
+            self.run.finish_deferred()
 
     def _after_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         if self.patches.is_active and self.process.is_main_thread:

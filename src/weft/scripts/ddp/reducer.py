@@ -63,6 +63,7 @@ class GradientWatcher:
     Attributes:
         is_bypassing: Whether autograd hooks have taken the place of the reducer.
         is_continued: Whether an earlier backward pass has been synchronized since the latest forward pass.
+        leaves_unused: Whether the script has ever continued while gradients were missing.
         may_be_cast: Whether the script may have changed a parameter's dtype or device since the latest forward pass.
     """
 
@@ -75,6 +76,7 @@ class GradientWatcher:
         self.wrapper = weakref.ref(ddp)
         self.is_bypassing = False
         self.is_continued = False
+        self.leaves_unused = False
         self.may_be_cast = False
         self._on_gradients = on_gradients
         self._is_intercepted = is_intercepted
@@ -139,6 +141,21 @@ class GradientWatcher:
     def is_incomplete(self) -> bool:
         """Whether gradients are missing, which the script may still compute in another backward pass."""
         return not self._finds_unused and len(self._arrived) < len(self._parameters)
+
+    @property
+    def has_aliased_gradients(self) -> bool:
+        """Whether gradients are views of a buffer of the script, which can then use them without reading ``grad``."""
+        if (ddp := self.wrapper()) is None or ddp.gradient_as_bucket_view:
+            return False
+        return any(p.grad is not None and p.grad._base is not None for p in self._parameters)
+
+    def add_arrived(self, leaves: set[int]) -> None:
+        """Record the gradients that a pass has computed. The reducer reports none from a bucket that is not full."""
+        self._arrived |= leaves.intersection(map(id, self._parameters))
+
+    def is_resumed_by(self, leaves: set[int]) -> bool:
+        """Return True if a pass that accumulates in ``leaves`` adds missing gradients, and changes no others."""
+        return leaves.isdisjoint(self._arrived) and not leaves.isdisjoint(map(id, self._parameters))
 
     def after_synchronizing(self, continues: bool) -> None:
         """Decide whether another backward pass is reported too, if it comes before the next forward pass or step."""

@@ -27,6 +27,7 @@ from weft.machine.allocator import reuse_memory_between_steps
 from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
+from weft.scripts.ddp.deferral import POINT_TO_POINT, Deferral, blocking_methods, leaves_of_backward
 from weft.scripts.ddp.interception import eager, is_in_backward_pass
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.recovery.checkpoints import Recovery
@@ -41,9 +42,6 @@ from weft.scripts.request import has_settings
 from weft.scripts.script_model import facts_of, parameters_of
 from weft.scripts.spec import NEEDS_A_FRAMEWORK
 
-#: The prefixes of the methods of ``ProcessGroup`` that may wait for other ranks.
-COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
-POINT_TO_POINT = ("send", "recv", "shutdown")
 MAX_UNUSED_STEPS = 2  # a script may step its optimizer before training, to create the optimizer's state
 
 
@@ -75,6 +73,7 @@ class DDPRun:
         self._transport = ""
         self._unmanaged = weakref.WeakKeyDictionary[nn.Module, int]()  # the bytes that torch's reducer sends per step
         self._probe: RemovableHandle | None = None
+        self._deferral: Deferral | None = None
         process.on_log = recorder.log
         process.end_first()
 
@@ -147,11 +146,10 @@ class DDPRun:
                 self.link, partial(self.recorder.warn, on_any_rank=True), self._after_round
             )
             self.process.patches.before(torch, "save", self._before_save)
-            for name in dir(dist.ProcessGroup):
-                if name.lstrip("_").startswith((*COLLECTIVES, *POINT_TO_POINT)):
-                    is_collective = not name.startswith(POINT_TO_POINT)
-                    call = self._before_collective if is_collective else lambda *_, **__: self._barrier(Reason.LEAVE)
-                    self.process.patches.before(dist.ProcessGroup, name, call)
+            for name in blocking_methods():
+                is_collective = not name.startswith(POINT_TO_POINT)
+                call = self._before_collective if is_collective else lambda *_, **__: self._barrier(Reason.LEAVE)
+                self.process.patches.before(dist.ProcessGroup, name, call)
         if self.coordinator is not None:
             self.coordinator.models = [each for each in self.hooks if isinstance(each, LocalModel)]
         self.clock.watch([each.replica.ctx for each in self.hooks], self.link)
@@ -195,6 +193,18 @@ class DDPRun:
             if any(id(p) in hook.parameters for p in module.parameters()):
                 hook.watcher.may_be_cast = True
 
+    def before_backward(self, *args: Any, **kwargs: Any) -> None:
+        """Called with the arguments of an outermost call of ``torch.autograd.backward``."""
+        if self._deferral is not None:
+            leaves = leaves_of_backward(*args, **kwargs)
+            if all(hook.watcher.is_resumed_by(leaves) for hook in self.hooks if hook.is_due):
+                self._deferral.cancel()
+            else:
+                self._deferral.finish()
+            self._deferral = None
+        for hook in self.hooks:
+            hook.before_gradients()
+
     def before_nested_backward(self) -> None:
         for hook in self.hooks:
             hook.watcher.bypass_reducer()
@@ -209,17 +219,15 @@ class DDPRun:
         queue_callback = Variable._execution_engine.queue_callback
         queue_callback(partial(queue_callback, self.after_backward))
 
-    def after_backward(self) -> None:
+    def after_backward(self, *args: Any, **kwargs: Any) -> None:
+        """Called after an outermost backward pass, with its arguments if Weft has intercepted it."""
         self._awaits_backward = False
         for hook in self.hooks:
             hook.watcher.after_backward()
-            if hook.is_due:
-                hook.after_backward()
-                if self.coordinator is not None:
-                    self.coordinator.is_open = True
-                hidden = hook.replica.report  # an overlapped exchange subtracts the time that backward has hidden
-                for name in ("exchange_s", "wait_s", "hidden_s"):
-                    setattr(self.clock.report, name, getattr(self.clock.report, name) + getattr(hidden, name))
+        if (args or kwargs) and self._should_defer(*args, **kwargs):
+            self._deferral = Deferral(self._exchange_deferred)
+        else:
+            self._exchange()
         self._has_gradients = True
         self.clock.after_backward(self.world)
         if self._facts is None and self._probe is None:
@@ -227,6 +235,39 @@ class DDPRun:
             if not self.recorder.step:
                 warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
             self._probe = nn.modules.module.register_module_forward_pre_hook(eager(self._before_call))
+
+    def _should_defer(self, *args: Any, **kwargs: Any) -> bool:
+        """Return True if the script may compute the gradients that a backward pass has left out in another one."""
+        due = [hook.watcher for hook in self.hooks if hook.is_due]
+        if self.is_local or not any(watcher.is_incomplete for watcher in due):
+            return False
+        if any(watcher.leaves_unused or watcher.has_aliased_gradients for watcher in due):
+            return False
+        leaves = leaves_of_backward(*args, **kwargs)
+        for watcher in due:
+            watcher.add_arrived(leaves)
+        return any(watcher.is_incomplete for watcher in due)
+
+    def _exchange(self) -> None:
+        for hook in self.hooks:
+            if not hook.is_due:
+                continue
+            hook.after_backward()
+            if self.coordinator is not None:
+                self.coordinator.is_open = True
+            hidden = hook.replica.report  # an overlapped exchange subtracts the time that backward has hidden
+            for name in ("exchange_s", "wait_s", "hidden_s"):
+                setattr(self.clock.report, name, getattr(self.clock.report, name) + getattr(hidden, name))
+
+    def _exchange_deferred(self) -> None:
+        self._deferral = None
+        for hook in self.hooks:
+            hook.watcher.leaves_unused |= hook.is_due and hook.watcher.is_incomplete
+        self._exchange()
+
+    def finish_deferred(self) -> None:
+        if self._deferral is not None:
+            self._deferral.finish()
 
     def after_step(self, optimizer: Optimizer) -> None:
         if self.finished or (self.coordinator is not None and self.coordinator.is_busy):  # the outer optimizer
@@ -347,12 +388,15 @@ class DDPRun:
             return
         try:
             if error is None:
+                self.finish_deferred()
                 self.clock.pause()
                 with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
                     self._barrier(Reason.LEAVE)
         finally:
             self.finished = True
             self._remove_probe()
+            if self._deferral is not None:
+                self._deferral.cancel()
             self.process.patches.undo()
             for hook in self.hooks:
                 hook.close()
