@@ -34,8 +34,8 @@ from harness import PEERS, Sample, machine, peer_python, run, save
 from torch import Tensor, nn
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.events import read_events
-from weft.patterns.base import Pattern
 from weft.storage.run_folder import RunFolder
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits

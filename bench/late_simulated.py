@@ -27,10 +27,10 @@ from torch.func import functional_call, grad, vmap
 
 import weft
 from weft.config import Config, TaskRef
+from weft.engine.preflight.trial import preflight
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.shard import compensate_delay, predicted
 from weft.patterns.parameter_server.work_queue import Patience, WorkQueue
-from weft.patterns.preflight.trial import preflight
 from weft.tasks.diabetes import Diabetes
 from weft.tasks.digits import Digits, DigitsMLP
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from harness import machine, peer_python, run, save
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.events import read_events
-from weft.patterns.base import Pattern
 
 DILOCO = weft.Outer.presets["diloco"]
 PATTERNS: dict[str, Pattern] = {

@@ -6,6 +6,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
+from weft import moved as _moved
 from weft.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from weft.driver import join as join
     from weft.driver import resume as resume
     from weft.driver import run as run
+    from weft.engine.training.optimizers.outer_optimizer import Outer as Outer
     from weft.errors import ConfigError as ConfigError
     from weft.errors import Interrupted as Interrupted
     from weft.errors import MemberFailed as MemberFailed
@@ -35,11 +37,10 @@ if TYPE_CHECKING:
     from weft.patterns.gossip.pattern import Gossip as Gossip
     from weft.patterns.local_sgd.pattern import LocalSGD as LocalSGD
     from weft.patterns.model_parallel.mesh import Mesh as Mesh
-    from weft.patterns.model_parallel.pipeline.pattern import Pipeline as Pipeline
+    from weft.patterns.model_parallel.pipeline_pattern import Pipeline as Pipeline
     from weft.patterns.model_parallel.sharded import Sharded as Sharded
-    from weft.patterns.model_parallel.tensor.pattern import Tensor as Tensor
+    from weft.patterns.model_parallel.tensor_pattern import Tensor as Tensor
     from weft.patterns.parameter_server.pattern import ParameterServer as ParameterServer
-    from weft.patterns.training.optimizers.outer_optimizer import Outer as Outer
     from weft.report.exporters import Observer as Observer
     from weft.scripts.api import attach as attach
     from weft.scripts.api import patch_ddp as patch_ddp
@@ -66,10 +67,10 @@ _HOMES = {
     "MemberFailed": "weft.errors",
     "Mesh": "weft.patterns.model_parallel.mesh",
     "Observer": "weft.report.exporters",
-    "Outer": "weft.patterns.training.optimizers.outer_optimizer",
+    "Outer": "weft.engine.training.optimizers.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "Personal": "weft.patterns.federated.options",
-    "Pipeline": "weft.patterns.model_parallel.pipeline.pattern",
+    "Pipeline": "weft.patterns.model_parallel.pipeline_pattern",
     "Privacy": "weft.patterns.federated.privacy_options",
     "RunResult": "weft.driver",
     "Secure": "weft.patterns.federated.privacy_options",
@@ -77,7 +78,7 @@ _HOMES = {
     "Sharded": "weft.patterns.model_parallel.sharded",
     "Task": "weft.task",
     "TaskError": "weft.errors",
-    "Tensor": "weft.patterns.model_parallel.tensor.pattern",
+    "Tensor": "weft.patterns.model_parallel.tensor_pattern",
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
     "attach": "weft.scripts.api",
@@ -94,6 +95,8 @@ _HOMES = {
 }
 
 __all__ = ["__version__", *_HOMES]
+
+_moved.install()
 
 
 def _require_linux() -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 import msgspec
 
 from weft.cost import LinkSpeed
+from weft.moved import forward_names
 from weft.utils.urls import is_url
 
 
@@ -73,7 +73,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     batch: int = 0  # the global batch size; 0 uses the task's default
     init_from: str = ""  # the run or checkpoint whose weights the model starts with
     seed: int = 0
-    dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see patterns/preflight/dtypes.py)
+    dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see engine/preflight/dtypes.py)
     device: str = "auto"
     partition: str = "shuffle"
     balance: str = "none"
@@ -190,7 +190,4 @@ def part_of(rank: int) -> str:
 COMMON_PART = part_of(0)  # holds the state that is identical on all workers
 
 
-def __getattr__(name: str) -> Any:
-    if name == "RunFolder":  # a released import path
-        return importlib.import_module("weft.storage.run_folder").RunFolder
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+__getattr__ = forward_names(__name__)

@@ -17,11 +17,11 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
+from weft.engine.training.optimizers.metric_schedule import MetricSchedule
 from weft.errors import ConfigError, Incompatible, WeftError, reject_urls
 from weft.job.task_loading import check_task
 from weft.patterns.federated.deployed import check_deployable, quorum_of
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.settings.options import check_not_negative, check_positive, construct
 from weft.sites import messages

@@ -16,7 +16,7 @@ from weft import AllReduce
 from weft.config import Config, TaskRef
 from weft.data import train_test_overlap
 from weft.data.train_test_overlap import count_leaked
-from weft.patterns.preflight.trial import preflight
+from weft.engine.preflight.trial import preflight
 
 
 @few_examples

@@ -26,6 +26,7 @@ import weft
 from weft.cli import main
 from weft.clusters.inprocess import InProcessSession
 from weft.data import Shards
+from weft.engine.aspects import Capabilities
 from weft.errors import (
     AddressInUse,
     CheckpointError,
@@ -38,7 +39,6 @@ from weft.errors import (
     UnknownName,
     WeftError,
 )
-from weft.patterns.aspects import Capabilities
 from weft.storage.run_folder import RunFolder
 from weft.testing import raise_error
 

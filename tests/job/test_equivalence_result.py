@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 from tests.support.facts import facts_of
 
+from weft.engine.facts import OptimizerFacts, PipelineFacts, ShardingFacts
 from weft.job.equivalence_result import sharded_optimizer_cause
-from weft.patterns.facts import OptimizerFacts, PipelineFacts, ShardingFacts
 
 BLOCKS = ShardingFacts(block_bytes={"0": 64})
 PIPELINE = PipelineFacts(items=[], uses={}, examples=1)

@@ -15,8 +15,8 @@ from tests.support.reference import distance
 from torch import Tensor, nn
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 STEPS = 3
 TRAIN, TEST = 33, 17  # the sizes of local batches and micro-batches differ by one

@@ -18,10 +18,10 @@ from torch.optim import lr_scheduler
 import weft
 from weft import AllReduce, LocalSGD
 from weft.config import Config, TaskRef
+from weft.engine.preflight.trial import preflight
+from weft.engine.training import compressed_buffers
 from weft.errors import ConfigError, Incompatible, MemberFailed, UnknownName
 from weft.finished_run.difference import final_parameters
-from weft.patterns.preflight.trial import preflight
-from weft.patterns.training import compressed_buffers
 from weft.resilience import checkpoint
 from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error

@@ -25,6 +25,7 @@ from weft.codecs.spec import parse as parse_codec
 from weft.config import Config
 from weft.data.partition import parse
 from weft.data.seeding import key_int, shuffled
+from weft.engine.training.client_data import validation_indices
 from weft.errors import ConfigError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -32,7 +33,6 @@ from weft.patterns.federated.client.local_training import ROUND_BITS
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.rounds import draw_clients, draw_round
-from weft.patterns.training.client_data import validation_indices
 from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import raise_error

@@ -18,9 +18,9 @@ from tests.support.training import train as train_under
 
 import weft
 from weft import Gossip
+from weft.engine.aspects import OWN
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
-from weft.patterns.aspects import OWN
 from weft.patterns.gossip.graph import KINDS, make_graph
 from weft.resilience import checkpoint
 from weft.storage.run_folder import RunFolder

@@ -29,10 +29,10 @@ from weft.clusters.local import Local
 from weft.comm.inproc import inproc_endpoints
 from weft.data.sampler import Sampler
 from weft.driver.supervision.attempt import Attempt
+from weft.engine.context import ElasticContext
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
-from weft.patterns.context import ElasticContext
 from weft.patterns.gossip.membership import Membership
 from weft.tasks.digits import DigitsMLP
 from weft.testing import freeze, kill, raise_error

@@ -19,9 +19,9 @@ from torch.utils.data import Dataset, Subset
 
 import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded, Tensor
+from weft.engine.pattern import Pattern
 from weft.errors import TaskError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.testing import kill
 
 EQUAL = 1e-9

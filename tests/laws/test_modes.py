@@ -17,9 +17,9 @@ from torch.utils.data import TensorDataset
 
 import weft
 from weft import AllReduce, LocalSGD, ParameterServer
+from weft.engine.pattern import Pattern
 from weft.errors import DataError, Incompatible, WeftError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 pytestmark = pytest.mark.full
 

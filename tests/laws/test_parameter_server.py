@@ -32,10 +32,10 @@ from weft import AllReduce, ParameterServer
 from weft.codecs.spec import parse as parse_codec
 from weft.comm.tcp import SO_MAX_PACING_RATE
 from weft.config import Config, TaskRef
+from weft.engine.facts import OptimizerFacts, ParamFact
 from weft.errors import CommError, ConfigError, Incompatible, MemberFailed
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.facts import OptimizerFacts, ParamFact
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.shard import PushedGradient, ShardStore, compensate_delay

@@ -15,13 +15,13 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.backward import input_gradient
-from weft.patterns.model_parallel.pipeline.pattern import Pipeline
+from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, throttle
 

@@ -17,12 +17,12 @@ from torch import Tensor, nn
 import weft
 from weft import AllReduce, Gossip, LocalSGD, ParameterServer, Sharded
 from weft.config import Config, TaskRef
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.trial import preflight
 from weft.errors import WeftError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
-from weft.patterns.preflight.trial import preflight
 from weft.testing import raise_error
 
 pytestmark = pytest.mark.full

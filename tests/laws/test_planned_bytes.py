@@ -13,8 +13,8 @@ from tests.support.training import table_row
 
 import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, Mesh, ParameterServer, Sharded
+from weft.engine.pattern import Pattern
 from weft.events import read_events
-from weft.patterns.base import Pattern
 from weft.resilience import checkpoint
 
 MLP = "digits-mlp"

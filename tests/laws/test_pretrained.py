@@ -21,8 +21,8 @@ from typer.testing import CliRunner
 
 import weft
 from weft.cli import app
+from weft.engine.preflight.model import eval_mode_warning
 from weft.finished_run.difference import final_parameters
-from weft.patterns.preflight.model import eval_mode_warning
 from weft.patterns.registry import PATTERNS
 
 pytestmark = pytest.mark.full

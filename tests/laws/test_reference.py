@@ -26,9 +26,9 @@ import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded, Tensor
 from weft.data import partition
 from weft.data.sampler import Sampler
+from weft.engine.pattern import Pattern
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.pipeline.schedule import schedules
 from weft.patterns.registry import PATTERNS

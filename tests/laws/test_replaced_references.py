@@ -14,9 +14,9 @@ from torch import Tensor, nn
 
 import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.testing import raise_error
 
 pytestmark = pytest.mark.full

@@ -40,11 +40,11 @@ from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver.request import make_config
 from weft.driver.resume_request import with_pattern
+from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError, ConfigError, Incompatible, MemberFailed, UnknownName
 from weft.events import read_events
 from weft.finished_run.difference import diff_runs, final_parameters
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.report.html import write_report
 from weft.storage.run_folder import RunFolder

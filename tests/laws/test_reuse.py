@@ -19,9 +19,9 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft import Pipeline, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import TaskError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 EQUAL = 1e-9
 NETS = 8  # random subnetworks per model, so that one run covers them all

@@ -34,9 +34,9 @@ from tests.support.split import ShortSequences
 import weft
 from weft.comm.tls import make_key
 from weft.config import Config
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
-from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 from weft.report.exporters import SilentObserver
 from weft.settings.options import parse_assignments

@@ -19,9 +19,9 @@ from torch import nn
 
 import weft
 from weft.driver.request import GRAIN_BYTES
+from weft.engine.pattern import Pattern
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 from weft.testing import kill
 

@@ -18,8 +18,8 @@ from torch import nn
 
 import weft
 from weft import AllReduce
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, MemberFailed, WeftError
-from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.sharded import Sharded

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 
 import weft
 from weft import AllReduce, LocalSGD, Mesh, ParameterServer, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 pytestmark = pytest.mark.full
 

@@ -15,8 +15,8 @@ from tests.support.reference import distance
 
 import weft
 from weft import AllReduce, Federated, Sharded
+from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.testing import raise_error
 from weft.utils.run_origin import HASH_SEED
 

@@ -15,9 +15,9 @@ from torch.optim.swa_utils import AveragedModel
 
 import weft
 from weft import AllReduce, Federated, Gossip, LocalSGD, ParameterServer, Pipeline, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 pytestmark = pytest.mark.full
 

@@ -19,9 +19,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 import weft
 from weft import AllReduce, Pipeline, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.testing import raise_error
 
 EQUAL = 1e-9

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.errors import MemberFailed, TaskError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.testing import kill
 
 pytestmark = pytest.mark.full

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 
 pytestmark = pytest.mark.full

@@ -18,16 +18,16 @@ from tests.support.sequences import TIME, Plain, Sequences
 from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 
+from weft.engine.facts import PipelineFacts
+from weft.engine.training.blocks import find_blocks
 from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.schedule.schedules import program
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
-from weft.patterns.training.blocks import find_blocks
+from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 
 EQUAL = 1e-9
 

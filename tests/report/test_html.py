@@ -21,11 +21,11 @@ from tests.support.tiers import rest_full
 
 import weft
 from weft.config import TaskRef
+from weft.engine.report_sections import Chart, Line, ReportTable, Section
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.machine.resource_usage import Usage
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.report_sections import Chart, Line, ReportTable, Section
 from weft.report.charts import make_axis, round_step, time_axis
 from weft.report.html import render, write_report
 from weft.storage.run_folder import LOCK

@@ -10,8 +10,8 @@ from tests.support.script_workers import init_process_group, on_workers
 from torch import nn
 
 import weft
+from weft.engine.context import StepReport
 from weft.events import Event, learning_rates_of, read_events
-from weft.patterns.context import StepReport
 from weft.patterns.registry import PATTERNS
 from weft.report.event_merging import merge
 from weft.report.trackers.scalars import Scalars

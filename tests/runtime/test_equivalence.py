@@ -28,12 +28,12 @@ from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver import equivalence_check
 from weft.driver.request import make_config
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.replica import Replica
+from weft.engine.update import Dense, Update
 from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, RunFolderError, TaskError
 from weft.events import read_events
 from weft.job.equivalence_plan import EquivalenceRequest
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import Dense, Update
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
@@ -507,7 +507,7 @@ def test_one_step_detects_a_missing_update(tmp_path, monkeypatch):
 
 def test_the_reference_does_not_inherit_the_layout_of_the_gradients(tmp_path, monkeypatch):
     checked(tmp_path / "right", Strided(), workers=2)
-    monkeypatch.setattr("weft.patterns.training.collected_gradients.in_layout_of", lambda tensor, param: tensor)
+    monkeypatch.setattr("weft.engine.training.collected_gradients.in_layout_of", lambda tensor, param: tensor)
     assert "at step 1: the gradients agree" in str(refused(tmp_path, Strided(), workers=2))
 
 

@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader
 import weft
 from weft.codecs.spec import parse
 from weft.comm.link import SoloLink
+from weft.engine.training.compressed_buffers import CompressedBuffers
 from weft.patterns.allreduce.bucketed_overlap import BucketSender
-from weft.patterns.training.compressed_buffers import CompressedBuffers
 
 
 def make_model():

@@ -13,9 +13,9 @@ from tests.support.sites import NAMES, Clinic
 
 import weft
 from weft.data.shards import Reader, Shards
+from weft.engine.training.evaluation import MetricTotals
 from weft.errors import ConfigError, DataError
 from weft.finished_run.difference import final_parameters
-from weft.patterns.training.evaluation import MetricTotals
 from weft.privacy.secure_sum.messages import MaskedInput
 from weft.sites import encodings, messages
 from weft.sites.metrics import SharedMetrics

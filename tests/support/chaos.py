@@ -24,15 +24,15 @@ from weft.comm.endpoint import Arrival, Event, Joined, Lost, Sending, Silent
 from weft.comm.framing import FrameKind, Head
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
+from weft.engine.context import Context, ElasticContext
+from weft.engine.preflight.trial import preflight
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.job.saving import Saving
 from weft.job.spec import Job
 from weft.patterns import registry
-from weft.patterns.context import Context, ElasticContext
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.work_queue import Share
-from weft.patterns.preflight.trial import preflight
 from weft.resilience.scoreboard import Scoreboard
 from weft.runtime import safe_points
 from weft.runtime.checkpointing import Saver

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from weft.driver.planning.memory import shortage_of
-from weft.patterns.facts import Facts, ItemFact, OptimizerFacts, ParamFact, PipelineFacts, ShardingFacts, TensorFacts
+from weft.engine.facts import Facts, ItemFact, OptimizerFacts, ParamFact, PipelineFacts, ShardingFacts, TensorFacts
 
 MB = 1 << 20
 NUM_BLOCKS = 8

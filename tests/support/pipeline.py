@@ -10,8 +10,8 @@ from tests.support.reference import Regression
 from torch import nn
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 STEPS = 5
 

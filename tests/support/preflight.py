@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import weft
 from weft.driver.request import make_config
-from weft.patterns.base import Pattern
-from weft.patterns.preflight.trial import preflight
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.trial import preflight
 
 
 def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:

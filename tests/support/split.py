@@ -12,8 +12,8 @@ from tests.support.reference import NarrowLM, Ragged, Regression
 from torch import nn
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 
 STEPS = 5
 

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 import weft
 from weft import Gossip
+from weft.engine.training.pictures import picture_of, png
 from weft.errors import TaskError
 from weft.events import read_events
-from weft.patterns.training.pictures import picture_of, png
 from weft.report.html import render
 from weft.storage.run_folder import RunFolder
 from weft.tasks.field import HEIGHT, PATCHES, WIDTH, Field, by_patch, places, read_photograph

@@ -15,10 +15,10 @@ from tests.support.origin import TASK, two_folders
 import weft
 from weft.driver.request import make_config
 from weft.driver.restarted_jobs import find_run_folder
+from weft.engine.preflight.data_samples import sample_of, samples_of
 from weft.errors import RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.preflight.data_samples import sample_of, samples_of
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, raise_error
 from weft.utils.run_origin import HASH_SEED, Launch, Origin, Sample, differing, hash_seed_for

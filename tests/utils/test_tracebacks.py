@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weft.utils.tracebacks import PACKAGE, for_user
 
-OWN = f'  File "{PACKAGE}/patterns/training.py", line 9, in gradients\n    loss = task.loss(model, batch)\n           ^^^^^^^\n'
+OWN = f'  File "{PACKAGE}/engine/training.py", line 9, in gradients\n    loss = task.loss(model, batch)\n           ^^^^^^^\n'
 SHIPPED = f'  File "{PACKAGE}/tasks/digits.py", line 9, in loss\n    return f(x)\n'
 TASK = '  File "/home/me/weft/mine.py", line 3, in loss\n    return x @ y\n           ~~^~~\n'
 TORCH = '  File "/venv/lib/python3.11/site-packages/torch/nn/functional.py", line 7, in linear\n'

@@ -17,8 +17,8 @@ from tests.versions.features import FEATURES
 from tests.versions.user import plain
 
 import weft
+from weft.engine.pattern import Pattern
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 
 TASK = "../user/task.py"

@@ -21,11 +21,11 @@ from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
 from weft.driver.resume_request import cluster_to_resume_on, resumed_config, resumed_layout, with_task_options
 from weft.driver.unknown_arguments import explains_unknown_arguments
+from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
 from weft.job.task_loading import check_not_imported
-from weft.patterns.base import Pattern
 from weft.plan import Plan
 from weft.report.audience import ApiObserver
 from weft.report.exporters import Observer

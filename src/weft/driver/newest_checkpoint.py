@@ -11,10 +11,10 @@ import msgspec
 from weft.clusters.base import Session
 from weft.clusters.temporary_workers import call
 from weft.config import Config
+from weft.engine.pattern import Pattern, dropped_state
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
 from weft.patterns import registry
-from weft.patterns.base import Pattern, dropped_state
 from weft.report.exporters import Observer
 from weft.resilience.bucket_checkpoints import download_checkpoints
 from weft.storage.run_folder import CHECKPOINTS, RunFolder

@@ -14,11 +14,11 @@ from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef
 from weft.data.partition import parse as parse_partitioner
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job import validation
 from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
 from weft.storage.bucket import absolute
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from weft.clusters.agents.session import AgentSession
 from weft.clusters.base import Session
 from weft.config import Config
-from weft.patterns.base import Role
+from weft.engine.pattern import Role
 from weft.resilience.failure_policy import Decision, Failure, RestartBudget, Unit, decide
 
 logger = logging.getLogger(__name__)

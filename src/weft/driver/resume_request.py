@@ -12,11 +12,11 @@ from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver.request import layout, stored_settings, with_elastic_defaults
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
 from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
 from weft.settings.options import CommandLineOptions
 

@@ -12,9 +12,9 @@ import msgspec
 from weft.config import Config
 from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.engine.facts import Facts
 from weft.errors import Incompatible
 from weft.patterns import registry
-from weft.patterns.facts import Facts
 from weft.storage.run_folder import RunFolder
 from weft.tasks.identity import equivalent_digests
 from weft.utils.run_origin import Origin, changed_since

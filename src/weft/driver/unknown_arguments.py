@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, ParamSpec, TypeVar
 
 from weft.config import SETTING_NAMES
+from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError, UnknownArgument
-from weft.patterns.base import Pattern
 from weft.patterns.registry import PATTERNS
 from weft.storage.run_folder import RunFolder
 from weft.task import Task

@@ -15,11 +15,11 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
+from weft.engine.training.huggingface_meta import META_KEY, Pretrained, plain_key
+from weft.engine.training.lazy_safetensors import FileTensor, LazyFile
 from weft.errors import CheckpointError, ConfigError, Incompatible, TaskError
 from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
 from weft.finished_run.tensor_files import write_safetensors
-from weft.patterns.training.huggingface_meta import META_KEY, Pretrained, plain_key
-from weft.patterns.training.lazy_safetensors import FileTensor, LazyFile
 from weft.resilience.checkpoint import Checkpoint, StoredTensor
 from weft.resilience.checkpoint.stored_tensor import bytes_of
 

@@ -17,9 +17,9 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.training.huggingface_meta import Pretrained
 from weft.errors import Incompatible
 from weft.internals.integrations import HUGGING_FACE_EXPORT, WEIGHT_CONVERSION
-from weft.patterns.training.huggingface_meta import Pretrained
 from weft.resilience.checkpoint import StoredTensor
 
 WITHOUT_EXPORT = "Use --to safetensors, and load that file into your own model."

@@ -10,7 +10,7 @@ from markupsafe import Markup
 from msgspec.structs import replace
 
 from weft.config import Config
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.html import RunPage, render

@@ -7,10 +7,10 @@ import math
 import msgspec
 
 from weft.config import Config
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
+from weft.engine.tolerances import base_tolerance
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
-from weft.patterns.tolerances import base_tolerance
 
 GRADIENTS, PARAMETERS = "gradients", "parameters"  # the prefixes of the files that the workers record
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from weft.patterns.facts import Facts
-from weft.patterns.tolerances import base_tolerance
+from weft.engine.facts import Facts
+from weft.engine.tolerances import base_tolerance
 
 
 class StepComparison(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from weft.config import Config, PipelineChoice
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
 
 MIN_TURNS = 4  # turns before a candidate can be eliminated
 ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eliminated

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from weft import tasks
 from weft.config import TaskRef
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, TaskError, UnknownName, reject_urls
 from weft.job.task_pickling import pickled
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.settings.options import CommandLineOptions
 
 if TYPE_CHECKING:

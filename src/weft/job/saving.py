@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from weft.config import Config
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.report.formatting import format_bytes, format_seconds
 from weft.resilience.intervals import background_interval_s, blocking_interval_s, estimated_cost_s
 

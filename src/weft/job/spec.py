@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from weft.config import Config
+from weft.engine.facts import Facts
 from weft.job.saving import Saving
-from weft.patterns.facts import Facts
 from weft.utils.run_origin import ProcessEnvironment
 
 SNAPSHOT = "snapshot"  # in place of the path of a checkpoint: the newest snapshot

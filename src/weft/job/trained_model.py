@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef
 from weft.data.seeding import key_int
+from weft.engine.facts import Casting
+from weft.engine.training.batch_placement import enter_training, place_model
+from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.job.task_loading import load_task, mark_private
 from weft.patterns import registry
-from weft.patterns.facts import Casting
-from weft.patterns.training.batch_placement import enter_training, place_model
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
 from weft.resilience.scoreboard import Best, Scores

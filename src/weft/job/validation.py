@@ -13,9 +13,9 @@ from weft.config import Config
 from weft.cost import AUTO, COLLECTIVES, HIERARCHICAL, MESSAGE_TRANSPORTS
 from weft.data.partition import DIVIDED
 from weft.data.partition import parse as parse_partitioner
+from weft.engine.pattern import Pattern, why_no_loaders
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns import registry
-from weft.patterns.base import Pattern, why_no_loaders
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 
 DTYPES = ("auto", "float32", "float64")

@@ -1,0 +1,1 @@
+"""The built-in patterns, with one folder per family."""

@@ -6,17 +6,17 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from weft.engine.pattern import Pattern
 from weft.errors import UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import Pattern
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.pattern import Pipeline
+from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.model_parallel.tensor.pattern import Tensor
+from weft.patterns.model_parallel.tensor_pattern import Tensor
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.settings.options import construct
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.formatting import Formatter, format_metric, format_seconds
 from weft.report.history import Mark, downsample, means
 from weft.report.html_elements import concat, html_table, markup

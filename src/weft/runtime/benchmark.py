@@ -21,6 +21,10 @@ from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
 from weft.cost import LinkSpeed, all_reduce_bytes
+from weft.engine.context import SafePoint
+from weft.engine.facts import Facts, OptimizerFacts, ParamFact
+from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.training.devices import choose_device, gpu_uuid, worker_device
 from weft.job.measurements import (
     MeasureRequest,
     ScheduleRequest,
@@ -31,10 +35,6 @@ from weft.job.measurements import (
 )
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
-from weft.patterns.context import SafePoint
-from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
-from weft.patterns.training.compression_plan import CompressionPlan
-from weft.patterns.training.devices import choose_device, gpu_uuid, worker_device
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 
 SMALL_BYTES = 64 << 10  # up to this size, all ranks send to each other at once

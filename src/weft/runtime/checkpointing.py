@@ -14,9 +14,9 @@ import msgspec
 from weft import events
 from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink
+from weft.engine.context import SafePoint
 from weft.errors import CheckpointError
 from weft.job.spec import Job
-from weft.patterns.context import SafePoint
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.joint_save import together, write_and_commit
 from weft.resilience.checkpoint.state import encode_meta

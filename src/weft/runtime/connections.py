@@ -16,9 +16,9 @@ from weft.comm.link import WORLD, Link
 from weft.comm.regroup import GroupLink, PeerGroup
 from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
+from weft.engine.pattern import Pattern
 from weft.errors import CommError, PeerFailed
 from weft.job.spec import Job
-from weft.patterns.base import Pattern
 from weft.resilience.failure_policy import Failure
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import SPANS

@@ -11,15 +11,15 @@ from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
 from weft.config import Config, TaskRef
+from weft.engine.context import Context, SafePoint
+from weft.engine.facts import Facts
+from weft.engine.pattern import CommGroup
+from weft.engine.training.devices import worker_device
+from weft.engine.training.exchange import Exchange
+from weft.engine.training.replica import Replica
+from weft.engine.update import Update
 from weft.job.task_loading import load_task
 from weft.patterns import registry
-from weft.patterns.base import CommGroup
-from weft.patterns.context import Context, SafePoint
-from weft.patterns.facts import Facts
-from weft.patterns.training.devices import worker_device
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import Update
 from weft.resilience.task_faults import inject_task_faults
 from weft.task import Task
 

@@ -15,6 +15,12 @@ from weft.clusters.base import MemberSpec, ProcessHandle, resolve
 from weft.comm.link import WORLD, SoloLink
 from weft.config import COMMON_PART, Config
 from weft.data.shards import Index
+from weft.engine.context import Context, ElasticContext, Resume
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.data_samples import require_same_data
+from weft.engine.preflight.trial import preflight
+from weft.engine.training.devices import joiner_device, worker_device
+from weft.engine.training.task_device import explaining_device_errors
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
@@ -22,12 +28,6 @@ from weft.job.task_loading import load_task, mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.patterns.base import Pattern
-from weft.patterns.context import Context, ElasticContext, Resume
-from weft.patterns.preflight.data_samples import require_same_data
-from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.devices import joiner_device, worker_device
-from weft.patterns.training.task_device import explaining_device_errors
 from weft.report.redaction import Redaction
 from weft.resilience import checkpoint
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import ProcessHandle
+from weft.engine.context import SafePoint, StepReport
 from weft.events import Event
 from weft.machine.resource_usage import Usage
-from weft.patterns.context import SafePoint, StepReport
 
 TICK_S = 0.2
 SUMS = (

@@ -13,14 +13,14 @@ import msgspec
 from weft.clusters.agents.routes import Route, RoutedStore
 from weft.clusters.gateway import shared_client
 from weft.config import COMMON_PART, part_of
+from weft.engine.aspects import HELD_BACK, INNER
+from weft.engine.checkpoint_conversion import drop_extra_state
+from weft.engine.context import Resume
+from weft.engine.pattern import Pattern, dropped_state
+from weft.engine.training.compressed_buffers import STATE
 from weft.errors import CheckpointError, PeerLost
 from weft.job.spec import SNAPSHOT, AttemptStart, Job
 from weft.patterns import registry
-from weft.patterns.aspects import HELD_BACK, INNER
-from weft.patterns.base import Pattern, dropped_state
-from weft.patterns.checkpoint_conversion import drop_extra_state
-from weft.patterns.context import Resume
-from weft.patterns.training.compressed_buffers import STATE
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import read_encoded_manifest, wrong_files

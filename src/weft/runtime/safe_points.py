@@ -10,9 +10,9 @@ import msgspec
 
 from weft.comm.link import Link, all_gather_object
 from weft.comm.trace_spans import Spans
+from weft.engine.context import LeadershipLost, SafePoint
 from weft.errors import CommError
 from weft.job.spec import Job
-from weft.patterns.context import LeadershipLost, SafePoint
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import Saver
 

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, WeftError, to_wire
 from weft.job.references import name_pattern
-from weft.patterns.base import Pattern
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.lockstep import Lockstep
 from weft.scripts.attached.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state

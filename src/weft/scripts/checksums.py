@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.patterns.training.divergence_check import SAMPLES
+from weft.engine.training.divergence_check import SAMPLES
 from weft.task import container_values
 
 

@@ -10,8 +10,8 @@ import torch
 
 from weft.comm.link import Link, all_gather_object
 from weft.config import Config
+from weft.engine.facts import Facts
 from weft.errors import ConfigError
-from weft.patterns.facts import Facts
 from weft.scripts.process import Process
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous

@@ -12,15 +12,15 @@ from torch import Tensor
 
 from weft.codecs.spec import NONE
 from weft.comm.link import all_gather_object
+from weft.engine.context import Resume
+from weft.engine.facts import Facts
+from weft.engine.training.compressed_buffers import CompressedBuffers
+from weft.engine.training.flat_buffers import all_finite
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.update import Update
 from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.context import Resume
-from weft.patterns.facts import Facts
-from weft.patterns.training.compressed_buffers import CompressedBuffers
-from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.update import Update
 from weft.scripts.script_model import ScriptModel
 
 

@@ -14,13 +14,13 @@ import torch
 
 from weft.codecs.spec import is_compressed, parse
 from weft.config import Config
+from weft.engine.context import StepReport
+from weft.engine.facts import Facts
+from weft.engine.training.compression_plan import TOO_SMALL
 from weft.errors import RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.patterns.context import StepReport
-from weft.patterns.facts import Facts
-from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import MemberPlan, Plan
 from weft.report.trackers import check_trackers
 from weft.resilience import checkpoint

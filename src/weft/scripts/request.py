@@ -17,10 +17,10 @@ import msgspec
 from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef
+from weft.engine.pattern import Pattern
 from weft.errors import Incompatible
 from weft.job import validation
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.scripts.spec import DEADLINE_S, ScriptRequest
 from weft.settings.options import parse_assignments
 from weft.storage.run_folder import RunFolder

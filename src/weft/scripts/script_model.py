@@ -14,15 +14,15 @@ from torch.optim import Optimizer
 
 from weft.comm.link import Link
 from weft.config import Config
+from weft.engine.context import Context, StepReport
+from weft.engine.facts import BufferFact, Facts, OptimizerFacts, ParamFact
+from weft.engine.training.collected_gradients import collect_gradients
+from weft.engine.training.optimizers.optimizer_state import dtype_name
+from weft.engine.training.running_buffers import saved_buffers
+from weft.engine.update import Update
 from weft.errors import Incompatible
 from weft.patterns import registry
-from weft.patterns.context import Context, StepReport
-from weft.patterns.facts import BufferFact, Facts, OptimizerFacts, ParamFact
 from weft.patterns.gossip.mixing import PeerModel
-from weft.patterns.training.collected_gradients import collect_gradients
-from weft.patterns.training.optimizers.optimizer_state import dtype_name
-from weft.patterns.training.running_buffers import saved_buffers
-from weft.patterns.update import Update
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: bool = True) -> Facts:

@@ -14,6 +14,10 @@ import torch
 from torch import Tensor
 
 from weft.comm.identity import Party
+from weft.engine.training.exchange import trainable
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.metric_schedule import make_schedule
+from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.patterns import registry
 from weft.patterns.federated.aggregation import ClientWeights
 from weft.patterns.federated.client.upload import clip_updates
@@ -25,10 +29,6 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import draw_clients
 from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
-from weft.patterns.training.exchange import trainable
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.messages import Advertise, SecureRequest
 from weft.privacy.secure_sum.primitives import RingVector, Terms

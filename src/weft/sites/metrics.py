@@ -11,9 +11,9 @@ import numpy as np
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from weft.engine.preflight.metrics import is_same
+from weft.engine.training.evaluation import MetricTotals
 from weft.errors import TaskError
-from weft.patterns.preflight.metrics import is_same
-from weft.patterns.training.evaluation import MetricTotals
 from weft.privacy.secure_sum.primitives import RingLayout, RingVector, Terms
 from weft.sites.messages import Evaluate, encode
 from weft.task import Task

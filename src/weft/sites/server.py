@@ -12,15 +12,15 @@ import msgspec
 
 from weft.comm.identity import Identity, read_roster
 from weft.config import COMMON_PART
+from weft.engine.context import Context, Resume, SafePoint, StepReport
+from weft.engine.training.huggingface_meta import huggingface_meta
+from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
+from weft.engine.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
+from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.errors import ConfigError, WeftError
 from weft.job.validation import join_address
-from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.federated.deployed import DeployedFederated
 from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of, report_epsilon
-from weft.patterns.training.huggingface_meta import huggingface_meta
-from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
-from weft.patterns.training.optimizers.metric_schedule import MetricSchedule, step_on_scores
-from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.privacy.accounting import Mechanism
 from weft.privacy.secure_sum.server import RoundAbandoned
 from weft.resilience.checkpoint import check_same_model

@@ -12,20 +12,20 @@ from torch import nn
 from weft.comm.identity import Identity, read_roster
 from weft.config import Config
 from weft.data.seeding import key_int
+from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
+from weft.engine.preflight.data_samples import GOLDEN
+from weft.engine.preflight.model import check_complex, check_lazy, trainable
+from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
+from weft.engine.training.attributes.attribute_state import sampled
+from weft.engine.training.batch_placement import enter_training, place_model
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
+from weft.engine.training.optimizers.optimizer_state import dtype_name
+from weft.engine.training.rng_state import seed_everything
 from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
 from weft.job.validation import join_address
-from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
-from weft.patterns.preflight.data_samples import GOLDEN
-from weft.patterns.preflight.model import check_complex, check_lazy, trainable
-from weft.patterns.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
-from weft.patterns.training.attributes.attribute_state import sampled
-from weft.patterns.training.batch_placement import enter_training, place_model
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.hyperparameters import record_hyperparameters
-from weft.patterns.training.optimizers.optimizer_state import dtype_name
-from weft.patterns.training.rng_state import seed_everything
 from weft.sites.messages import TensorInfo
 from weft.task import KNOWN_GOALS, Parameters, Task, goals_of
 from weft.tasks.identity import identity_of

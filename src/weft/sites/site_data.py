@@ -8,13 +8,13 @@ from weft.config import Config, TaskRef
 from weft.data.schema import Schema
 from weft.data.seeding import key_int
 from weft.data.shards import Reader, Shards, scanned_schemas
+from weft.engine.training.batches import check_map_style
+from weft.engine.training.data_feed import read_validation_stream
+from weft.engine.training.devices import choose_device
+from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.task_device import assign_device
 from weft.errors import DataError
 from weft.job.task_loading import load_task, mark_private
-from weft.patterns.training.batches import check_map_style
-from weft.patterns.training.data_feed import read_validation_stream
-from weft.patterns.training.devices import choose_device
-from weft.patterns.training.rng_state import seed_everything
-from weft.patterns.training.task_device import assign_device
 from weft.sites.site_file import SiteFile
 from weft.task import Task
 

@@ -12,11 +12,11 @@ import msgspec
 
 from weft.comm.grpc_stream import BadMessage, ClientStream, Unreachable
 from weft.comm.identity import Identity, Party, read_roster
+from weft.engine.training.task_device import explaining_device_errors
 from weft.errors import CommError, ConfigError, PeerLost, TaskError, WeftError
 from weft.patterns import registry
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_options import Privacy, Secure
-from weft.patterns.training.task_device import explaining_device_errors
 from weft.sites import messages
 from weft.sites.messages import SMALL_BYTES, Finish, Offer, Request, Train
 from weft.sites.site import Site

@@ -14,9 +14,22 @@ from weft.config import Config, TaskRef
 from weft.data.partition import Indices
 from weft.data.schema import Schema
 from weft.data.seeding import key_int
+from weft.engine.facts import Facts
+from weft.engine.preflight.data import INFERRED_TYPES
+from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.trial import preflight
+from weft.engine.training.batches import BatchLoader
+from weft.engine.training.exchange import trainable
+from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.training.parameters import ParameterWatcher
+from weft.engine.training.replica import first_names, late_buffer_error
+from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.running_buffers import ModelBuffers
+from weft.engine.training.task_device import build_model
 from weft.errors import UnknownName, WeftError
 from weft.job.task_loading import load_task
-from weft.patterns.facts import Facts
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import evaluate_examples
 from weft.patterns.federated.client.dp_sgd import with_dp_sgd
@@ -29,19 +42,6 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_options import MIN_SECURE_CLIENTS
 from weft.patterns.federated.privacy_plan import example_rate
 from weft.patterns.federated.rounds import RoundRequest
-from weft.patterns.preflight.data import INFERRED_TYPES
-from weft.patterns.preflight.data_samples import samples_of
-from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.batches import BatchLoader
-from weft.patterns.training.exchange import trainable
-from weft.patterns.training.loading.keyed_batches import PrivateBatchLoader
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.parameters import ParameterWatcher
-from weft.patterns.training.replica import first_names, late_buffer_error
-from weft.patterns.training.rng_state import seed_everything
-from weft.patterns.training.running_buffers import ModelBuffers
-from weft.patterns.training.task_device import build_model
 from weft.privacy.accounting import Mechanism
 from weft.sites import encodings
 from weft.sites.messages import TRAIN_LOSS, Metrics, Offer, Ready, TensorInfo, Train, Update

@@ -9,11 +9,11 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from weft.engine.training.flat_buffers import all_finite
 from weft.errors import WeftError
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.global_model import GlobalModel
-from weft.patterns.training.flat_buffers import all_finite
 from weft.sites.messages import Update
 
 PAYLOAD = "compressed part {}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.patterns.base import Pattern
+from weft.engine.pattern import Pattern
 
 
 def strongest_protection(*patterns: Pattern) -> str:

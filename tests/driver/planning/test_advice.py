@@ -14,12 +14,12 @@ from weft.config import Config, TaskRef
 from weft.cost import LinkSpeed, StepCost
 from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
+from weft.engine.facts import Facts, OptimizerFacts, ParamFact
+from weft.engine.preflight import step_cost
+from weft.engine.preflight.trial import preflight
 from weft.job.saving import Saving
 from weft.patterns import registry
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
-from weft.patterns.preflight import step_cost
-from weft.patterns.preflight.trial import preflight
 
 PATTERNS = ["allreduce", "localsgd", "gossip", "ps"]
 TINY = StepCost(0.3e-3, 1e-6, 0.1e-3)
@@ -117,7 +117,7 @@ def test_from_the_task_to_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyP
     task, config = Clocked(), config_of(device="cpu")
     monkeypatch.setattr(step_cost, "time", SimpleNamespace(perf_counter=lambda: task.now))
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
-    monkeypatch.setattr("weft.patterns.preflight.trial.usable_cores", lambda: 2)
+    monkeypatch.setattr("weft.engine.preflight.trial.usable_cores", lambda: 2)
     facts = preflight(task, AllReduce(), config)
     assert facts.step_cost == pytest.approx(HALF_FIXED)
     plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, Saving(), "auto")

@@ -29,12 +29,12 @@ from weft import ParameterServer
 from weft.cli import main
 from weft.driver.planning.memory import shortage_of
 from weft.driver.request import make_config
+from weft.engine.facts import OptimizerFacts, ParamFact, ShardingFacts
 from weft.errors import ConfigError, MemberFailed
 from weft.job.saving import choose_saving
 from weft.machine.resource_limits import MemoryLimits
 from weft.machine.resource_usage import PeakMemory
 from weft.patterns import registry
-from weft.patterns.facts import OptimizerFacts, ParamFact, ShardingFacts
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.tasks.codelm import CodeLM
 

@@ -8,8 +8,8 @@ from tests.support.reference import Regression
 from weft import AllReduce, LocalSGD
 from weft.config import Config, TaskRef
 from weft.cost import COLLECTIVES
-from weft.patterns.base import Pattern
-from weft.patterns.preflight.trial import preflight
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.trial import preflight
 
 
 @pytest.mark.parametrize(

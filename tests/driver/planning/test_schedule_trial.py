@@ -24,10 +24,10 @@ from weft.driver import explain
 from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto_choices import Resolved
 from weft.driver.request import make_config, open_cluster
+from weft.engine.facts import Facts
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
 from weft.job.measurements import remaining_candidates
-from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     MAX_CANDIDATES,
     MAX_SLOWDOWN,

@@ -23,9 +23,9 @@ from weft.comm.async_all_reduce import AsyncAllReduce
 from weft.comm.link import DEADLINE_S, SoloLink
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.config import Config, TaskRef
+from weft.engine.facts import Facts, OptimizerFacts, ParamFact
 from weft.errors import Incompatible, MemberFailed, PeerLost
 from weft.events import read_events
-from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
 from weft.testing import kill
 
 OVERLAPPED: dict[str, Any] = {"cluster": "local", "link": "tcp", "pattern": AllReduce(overlap="on")}

@@ -15,13 +15,13 @@ from tests.support.reference import Regression
 from torch import nn
 
 from weft import Privacy
+from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.patterns.federated.client.clipped_gradients import ClippedGradients, fastest_method
 from weft.patterns.federated.client.dp_sgd import PrivateTrainer
 from weft.patterns.federated.client.upload import UploadChain
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
-from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
 

@@ -11,9 +11,9 @@ from tests.support.reference import Odd, Ragged, Regression
 from torch import Tensor, nn
 
 import weft
-from weft.patterns.facts import Casting
+from weft.engine.facts import Casting
+from weft.engine.training.batches import BatchLoader
 from weft.patterns.federated.client.vectorized import why_not_vectorizable
-from weft.patterns.training.batches import BatchLoader
 from weft.tasks.digits import Digits, DigitsMLP
 
 

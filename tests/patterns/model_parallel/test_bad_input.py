@@ -17,8 +17,8 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft import Mesh, Pipeline, Sharded
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, TaskError, WeftError
-from weft.patterns.base import Pattern
 
 
 class Of(Regression):

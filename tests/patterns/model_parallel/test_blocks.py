@@ -10,9 +10,9 @@ import torch
 from tests.support.reference import Regression
 from torch import nn
 
+from weft.engine.training.blocks import find_blocks
 from weft.errors import TaskError
 from weft.patterns.model_parallel.blocks import is_gathered_at_once
-from weft.patterns.training.blocks import find_blocks
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
 

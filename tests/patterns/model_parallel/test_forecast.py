@@ -14,13 +14,12 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
+from weft.engine.aspects import tail_numel
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.job.saving import Saving
-from weft.patterns.aspects import tail_numel
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     ACTION_S,
@@ -29,8 +28,9 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     pair_name,
     pairs_of,
 )
+from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.model_parallel.tensor.pattern import Tensor
+from weft.patterns.model_parallel.tensor_pattern import Tensor
 from weft.plan import StepPlan
 
 SPEED = LinkSpeed(1e-3, 1e8)

@@ -16,8 +16,8 @@ import weft
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.driver.request import make_config
+from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
-from weft.patterns.preflight.trial import preflight
 
 BF16 = weft.Sharded(autocast="bf16")
 

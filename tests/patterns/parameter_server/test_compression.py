@@ -8,7 +8,7 @@ import torch
 from tests.support.tiers import rest_full
 
 from weft.codecs.spec import parse
-from weft.patterns.facts import BufferFact
+from weft.engine.facts import BufferFact
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import ShardLayout

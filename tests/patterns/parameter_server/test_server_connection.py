@@ -14,8 +14,8 @@ from torch import nn
 from weft import ParameterServer
 from weft.comm.endpoint import Arrival, Joined
 from weft.comm.framing import FrameKind, Head
+from weft.engine.context import ElasticContext
 from weft.errors import DeadlineExceeded
-from weft.patterns.context import ElasticContext
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.server_connection import RunEnded, ServerConnection, ViewChanged

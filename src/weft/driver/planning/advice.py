@@ -8,8 +8,8 @@ import math
 from weft.codecs.selection import format_time
 from weft.config import Config
 from weft.driver.planning import replica_forecast
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.plan import Alternative, StepPlan
 
 MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%

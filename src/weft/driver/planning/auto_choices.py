@@ -25,11 +25,11 @@ from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
 from weft.patterns import registry
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import msgspec
 
 from weft.config import Config
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
 
 EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this

@@ -9,7 +9,7 @@ import msgspec
 from weft.clusters.base import LinkSpec, Session
 from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
 from weft.report.exporters import Observer
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from weft.clusters.base import Session
 from weft.config import Config
-from weft.patterns.base import Pattern, enumerate_processes
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern, enumerate_processes
 from weft.report.formatting import format_bytes
 
 LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share

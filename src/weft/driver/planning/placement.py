@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from weft.clusters.base import Session
 from weft.config import Config
+from weft.engine.pattern import enumerate_processes
 from weft.errors import Incompatible
 from weft.patterns import registry
-from weft.patterns.base import enumerate_processes
 from weft.report.formatting import format_members
 
 

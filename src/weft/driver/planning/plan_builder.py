@@ -13,9 +13,9 @@ from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern, enumerate_processes
 from weft.job.saving import Saving
-from weft.patterns.base import Pattern, enumerate_processes
-from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 
 BALANCE_AUTO = (

@@ -25,6 +25,8 @@ from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.driver.restart_limit import RestartLimit
 from weft.driver.resume_request import resized_config
 from weft.driver.run_changes import Changes
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.job import validation
@@ -32,8 +34,6 @@ from weft.job.equivalence_plan import describe_check
 from weft.job.equivalence_result import Equivalence
 from weft.job.saving import Saving, choose_saving
 from weft.patterns import registry
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
 from weft.resilience.disk import check_writable

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from weft import cost
 from weft.config import Config
 from weft.driver.planning.memory import memory_of
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.errors import WeftError
 from weft.job import validation
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.plan import Alternative
 
 

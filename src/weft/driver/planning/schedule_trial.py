@@ -24,6 +24,8 @@ from weft.codecs.selection import format_time
 from weft.config import PipelineChoice
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
 from weft.errors import DeadlineExceeded, MemberFailed
 from weft.events import Event
 from weft.job.measurements import (
@@ -33,8 +35,6 @@ from weft.job.measurements import (
     trial_group_name,
     with_settled,
 )
-from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 MAX_TURNS = 16  # the maximum number of turns

@@ -10,10 +10,10 @@ from weft.clusters import pick_cluster
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern, enumerate_processes
 from weft.errors import Incompatible
 from weft.job import validation
-from weft.patterns.base import Pattern, enumerate_processes
-from weft.patterns.facts import Facts
 
 HEAP_SLACK = 1 << 20
 

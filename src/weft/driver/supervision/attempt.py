@@ -34,10 +34,10 @@ from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.restarts import ProcessRestarts
 from weft.driver.supervision.watchdog import Watchdog
+from weft.engine.pattern import enumerate_processes
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.job.spec import Job
-from weft.patterns.base import enumerate_processes
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.storage.run_folder import RunFolder

@@ -12,9 +12,9 @@ from weft.clusters.base import Exited, Message, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import POLL_S, failure_of
 from weft.driver.planning.prepare import Prepared
+from weft.engine.facts import Facts
 from weft.errors import Interrupted, TaskError
 from weft.job.spec import Job
-from weft.patterns.facts import Facts
 from weft.report.run_log import RunLog
 from weft.utils.run_origin import differing
 

@@ -6,10 +6,10 @@ import math
 
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
+from weft.engine.pattern import why_no_loaders
 from weft.job.result import RunResult
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
-from weft.patterns.base import why_no_loaders
 from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.totals import RunTotals
 from weft.resilience.scoreboard import none_to_nan

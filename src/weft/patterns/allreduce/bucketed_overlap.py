@@ -22,14 +22,14 @@ from weft.codecs.base import Exchanging, Sum
 from weft.codecs.spec import NONE
 from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import WORLD, Link
+from weft.engine.training.compressed_buffers import CompressedBuffers
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.replica import Replica
+from weft.engine.update import Update
 from weft.errors import TaskError
 from weft.patterns.allreduce.buckets import assign_buckets
-from weft.patterns.training.compressed_buffers import CompressedBuffers
-from weft.patterns.training.exchange import WorkerModel
-from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import Update
 
 
 class BucketSender:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from weft import cost
 from weft.codecs.spec import NONE, is_compressed
-from weft.patterns.training.compression_plan import CompressionPlan
+from weft.engine.training.compression_plan import CompressionPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from weft.config import Config
-    from weft.patterns.facts import Facts, ParamFact
+    from weft.engine.facts import Facts, ParamFact
 
 DDP_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 

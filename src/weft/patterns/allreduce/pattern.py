@@ -14,9 +14,7 @@ from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, ring_all_reduce_bytes
-from weft.errors import ConfigError, Incompatible
-from weft.patterns.allreduce.buckets import assign_buckets
-from weft.patterns.aspects import (
+from weft.engine.aspects import (
     BLOCK_OPTIONS,
     HELD_BACK,
     Capabilities,
@@ -26,10 +24,12 @@ from weft.patterns.aspects import (
     Recovery,
     tail_numel,
 )
-from weft.patterns.base import CommGroup, Pattern, Role
-from weft.patterns.facts import Facts
-from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm, why_codec_not_equivalent
-from weft.patterns.training.compression_plan import CompressionPlan
+from weft.engine.facts import Facts
+from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm, why_codec_not_equivalent
+from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.training.compression_plan import CompressionPlan
+from weft.errors import ConfigError, Incompatible
+from weft.patterns.allreduce.buckets import assign_buckets
 from weft.plan import LinkPlan
 from weft.utils.fields import option_field
 

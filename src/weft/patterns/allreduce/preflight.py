@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from weft.engine.facts import AllReduceFacts, Facts
+from weft.engine.preflight.tried_task import TriedTask
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.shared_optimizer import why_not_shared_step
-from weft.patterns.facts import AllReduceFacts, Facts
-from weft.patterns.preflight.tried_task import TriedTask
 
 
 def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:

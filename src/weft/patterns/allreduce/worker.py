@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from weft.engine.context import Context
+from weft.engine.training.divergence_check import DivergenceCheck
+from weft.engine.training.exchange import Exchange
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.replica import Replica
+from weft.engine.update import ClipNorm
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
 from weft.patterns.allreduce.shared_optimizer import SharedStepAllReduce
-from weft.patterns.context import Context
-from weft.patterns.training.divergence_check import DivergenceCheck
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import ClipNorm
 from weft.resilience.checkpoint.writer import as_slices
 
 MIN_DIVIDED_BYTES = 4 << 20  # rank 0 saves a smaller model alone, which needs less coordination

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from weft.engine.training.running_buffers import fill_lowest
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
@@ -16,7 +17,6 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, update_weights
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import effective_steps
-from weft.patterns.training.running_buffers import fill_lowest
 
 
 class ClientWeights(NamedTuple):

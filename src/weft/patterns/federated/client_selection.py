@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
 from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest, client_traffic, iter_rounds, steps_in

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from weft.patterns.training.flat_buffers import all_finite
+from weft.engine.training.flat_buffers import all_finite
 
 ALIGNED = 16  # in elements, so that parameters in a shared buffer start at a cache line
 

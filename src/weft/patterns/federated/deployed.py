@@ -9,16 +9,16 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from weft.config import Config
+from weft.engine.aspects import CostModel, OptionResolver, Workload
+from weft.engine.facts import Facts
+from weft.engine.pattern import Role
+from weft.engine.report_sections import ReportTable, Section
 from weft.errors import ConfigError, Incompatible, reject_urls
-from weft.patterns.aspects import CostModel, OptionResolver, Workload
-from weft.patterns.base import Role
-from weft.patterns.facts import Facts
 from weft.patterns.federated import privacy_plan
 from weft.patterns.federated.pattern import Federated, FederatedRecovery
 from weft.patterns.federated.report import about_privacy
 from weft.patterns.federated.rounds import client_traffic
 from weft.patterns.federated.settings import PRIVATE_EPOCHS, FederatedOptions
-from weft.patterns.report_sections import ReportTable, Section
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

@@ -9,15 +9,15 @@ from torch import Tensor
 
 from weft.comm.link import Link
 from weft.config import COMMON_PART
+from weft.engine.aspects import CLIENTS, OWN, UNSENT
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.update import Update
 from weft.errors import TaskError
-from weft.patterns.aspects import CLIENTS, OWN, UNSENT
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.update import Update
 
 if TYPE_CHECKING:
-    from weft.patterns.context import Resume
+    from weft.engine.context import Resume
 
 
 class ClientMean(GradientAllReduce):

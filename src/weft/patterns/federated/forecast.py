@@ -6,8 +6,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from weft.engine.facts import Facts
 from weft.errors import ConfigError
-from weft.patterns.facts import Facts
 from weft.patterns.federated.device_simulation import Round, RoundStats, format_simulated_time
 from weft.patterns.federated.rounds import client_traffic, iter_rounds
 from weft.patterns.federated.settings import FederatedOptions

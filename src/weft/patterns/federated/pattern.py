@@ -32,8 +32,7 @@ import numpy as np
 
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.data.partition import parse as parse_partitioner
-from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.aspects import (
+from weft.engine.aspects import (
     CLIENTS,
     OWN,
     PAST,
@@ -47,16 +46,17 @@ from weft.patterns.aspects import (
     Workload,
     tail_numel,
 )
-from weft.patterns.base import CommGroup, Role
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.option_checks import USE_SCHEDULE
+from weft.engine.pattern import CommGroup, Role
+from weft.engine.report_sections import Section
+from weft.engine.training.compression_plan import TOO_SMALL, CompressionPlan
+from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.federated import privacy_plan
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import client_traffic, mean_stragglers
 from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
-from weft.patterns.option_checks import USE_SCHEDULE
-from weft.patterns.report_sections import Section
-from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

@@ -7,17 +7,17 @@ from typing import cast
 import numpy as np
 from msgspec.structs import replace
 
+from weft.engine.facts import Facts
+from weft.engine.preflight.private_data import ProbeLoader, mixes_examples
+from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.parameter_replacement import optimizer_parameters
 from weft.errors import Incompatible
-from weft.patterns.facts import Facts
 from weft.patterns.federated.client.clipped_gradients import PROBE_EXAMPLES, ClippedGradients, fastest_method
 from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.federated.privacy_plan import plan_noise
-from weft.patterns.preflight.private_data import ProbeLoader, mixes_examples
-from weft.patterns.preflight.tried_task import TriedTask
-from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.parameter_replacement import optimizer_parameters
 from weft.task import Task, count_examples
 
 UNEQUAL_WEIGHTS = (

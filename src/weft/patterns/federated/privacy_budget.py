@@ -9,8 +9,8 @@ from pathlib import Path
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
-from weft.patterns.context import Context
-from weft.patterns.facts import NoisePlan
+from weft.engine.context import Context
+from weft.engine.facts import NoisePlan
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.privacy_plan import NOT_COVERED, example_rate, guarantee
 from weft.privacy.accounting import Mechanism

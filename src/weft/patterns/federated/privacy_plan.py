@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from weft.config import Config
+from weft.engine.facts import Facts, NoisePlan
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.facts import Facts, NoisePlan
 from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_in
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger

@@ -23,7 +23,13 @@ from typing import Any, cast
 import torch
 
 from weft.data.partition import Indices
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.byzantine import LABEL_FLIP, ByzantineWorkers
+from weft.engine.training.client_data import clients_of, validation_indices
+from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.training.replica import Replica
+from weft.engine.training.rng_state import seed_everything
+from weft.engine.update import Dense, Update
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
@@ -42,12 +48,6 @@ from weft.patterns.federated.privacy_budget import RunBudget, mechanism_of
 from weft.patterns.federated.secure_simulation import SecureSimulation
 from weft.patterns.federated.secure_updates import SecureUpdates
 from weft.patterns.federated.server import FederatedServer
-from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
-from weft.patterns.training.client_data import clients_of, validation_indices
-from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.replica import Replica
-from weft.patterns.training.rng_state import seed_everything
-from weft.patterns.update import Dense, Update
 from weft.privacy.secure_sum.server import RoundAbandoned
 
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from weft.engine.report_sections import Chart, Line, ReportTable, Section
 from weft.patterns.federated.device_simulation import HOUR_S, format_simulated_time
 from weft.patterns.federated.settings import FederatedOptions
-from weft.patterns.report_sections import Chart, Line, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event

@@ -12,10 +12,10 @@ import msgspec
 
 from weft.codecs.spec import NONE
 from weft.data.seeding import keyed
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.training.compression_plan import CompressionPlan
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.settings import FederatedOptions
-from weft.patterns.training.compression_plan import CompressionPlan
 
 if TYPE_CHECKING:
     from weft.config import Config

@@ -8,8 +8,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from weft.engine.aspects import PAST, SERVED
+from weft.engine.training.byzantine import ByzantineWorkers
+from weft.engine.training.optimizers.elementwise_optimizers import unwrapped_step
+from weft.engine.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    options_of,
+)
 from weft.errors import TaskError
-from weft.patterns.aspects import PAST, SERVED
 from weft.patterns.federated.aggregation import ClientWeights, UpdateSum
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_updates import ClientUpdates
@@ -17,13 +24,6 @@ from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server, set_options
-from weft.patterns.training.byzantine import ByzantineWorkers
-from weft.patterns.training.optimizers.elementwise_optimizers import unwrapped_step
-from weft.patterns.training.optimizers.optimizer_state import (
-    load_optimizer_state_by_name,
-    optimizer_state_by_name,
-    options_of,
-)
 from weft.privacy.accounting import Mechanism
 from weft.privacy.noise import RandomStream
 

@@ -8,8 +8,8 @@ from typing import Any, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, STANDALONE_CODECS, parse
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, UnknownName
-from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 from weft.patterns.federated.privacy_options import Privacy, Secure

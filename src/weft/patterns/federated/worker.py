@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.exchange import Exchange
 from weft.patterns.federated.exchange import ClientMean
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.replica import FederatedReplica
-from weft.patterns.training.exchange import Exchange
 
 
 def make_replica(ctx: Context, pattern: Federated) -> FederatedReplica:

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from weft.comm.link import SoloLink
-from weft.patterns.training.collected_gradients import dense
-from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.update import Dense, Update
+from weft.engine.training.collected_gradients import dense
+from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.update import Dense, Update
 
 
 class TrackedGradient:

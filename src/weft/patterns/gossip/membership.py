@@ -18,14 +18,14 @@ import msgspec
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.comm.regroup import PeerGroup, regroup
 from weft.config import COMMON_PART
+from weft.engine.context import Context, Resume, SafePoint
+from weft.engine.training.loop import run, set_up
+from weft.engine.training.optimizers.metric_schedule import MetricSchedule
+from weft.engine.training.replica import replica_state
 from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
-from weft.patterns.context import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica
-from weft.patterns.training.loop import run, set_up
-from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
-from weft.patterns.training.replica import replica_state
 from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.resilience.state_broadcast import broadcast_state
 

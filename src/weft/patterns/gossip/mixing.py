@@ -16,25 +16,25 @@ from weft.comm.collectives import as_bytes
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
 from weft.data.sampler import Draw
+from weft.engine.aspects import OWN
+from weft.engine.training.byzantine import ByzantineWorkers
+from weft.engine.training.exchange import PeriodicExchange, WorkerModel
+from weft.engine.training.flat_buffers import FlatBuffers, all_finite
+from weft.engine.training.gradient_all_reduce import GradientAllReduce
+from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.training.pictures import emit_picture, has_picture
+from weft.engine.training.replica import Replica
+from weft.engine.update import Update, multiply
 from weft.errors import CommError, TaskError
-from weft.patterns.aspects import OWN
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, compressible_names
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
 from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
-from weft.patterns.training.byzantine import ByzantineWorkers
-from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
-from weft.patterns.training.flat_buffers import FlatBuffers, all_finite
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
-from weft.patterns.training.optimizers.outer_optimizer import Outer
-from weft.patterns.training.pictures import emit_picture, has_picture
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import Update, multiply
 
 if TYPE_CHECKING:
-    from weft.patterns.context import Resume
+    from weft.engine.context import Resume
     from weft.patterns.gossip.pattern import Gossip
 
 #: Extra validation metrics: the peers' RMS distance from the mean model relative to its norm, the fraction of skipped

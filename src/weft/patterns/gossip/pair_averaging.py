@@ -20,8 +20,8 @@ from torch import Tensor
 
 from weft.comm.grace_period import GRACE
 from weft.comm.link import timeout_error
+from weft.engine.update import Update
 from weft.patterns.gossip.mixing import Mixing, Peer
-from weft.patterns.update import Update
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -30,8 +30,7 @@ from weft.codecs.spec import NONE, STANDALONE_CODECS, CodecSpec
 from weft.codecs.spec import parse as parse_codec
 from weft.codecs.spec import usages as usages_of_codecs
 from weft.comm.link import WORLD
-from weft.errors import ConfigError, Incompatible
-from weft.patterns.aspects import (
+from weft.engine.aspects import (
     INNER,
     OWN,
     Capabilities,
@@ -40,8 +39,12 @@ from weft.patterns.aspects import (
     OptionResolver,
     Recovery,
 )
-from weft.patterns.base import CommGroup, Pattern, Role
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.option_checks import check_accumulate, check_autocast, check_clip_norm
+from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.errors import ConfigError, Incompatible
 from weft.patterns.gossip.graph import (
     AUTO,
     CONSENSUS_FRACTION,
@@ -55,16 +58,13 @@ from weft.patterns.gossip.graph import (
     usages,
 )
 from weft.patterns.gossip.report import about_peers
-from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm
-from weft.patterns.training.compression_plan import CompressionPlan
-from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
 from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from weft.config import Config
+    from weft.engine.report_sections import Section
     from weft.events import Event
-    from weft.patterns.report_sections import Section
     from weft.task import Task
 
 MIN_QSGD_LEVELS = 64  # the fewest qsgd levels for which the error in a block of 1024 is smaller than the input

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, ReportTable, Section
+from weft.engine.report_sections import Chart, Drawing, Line, Pictures, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event

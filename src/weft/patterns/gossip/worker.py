@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.exchange import Exchange
+from weft.engine.training.replica import Replica
+from weft.engine.update import ClipNorm
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: Gossip) -> Replica:

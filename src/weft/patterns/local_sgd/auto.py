@@ -9,8 +9,8 @@ from typing import Any
 
 from weft.codecs.spec import NONE
 from weft.cost import LinkSpeed
-from weft.patterns.facts import Facts
-from weft.patterns.training.compression_plan import CompressionPlan
+from weft.engine.facts import Facts
+from weft.engine.training.compression_plan import CompressionPlan
 
 PERIOD = 20
 MIN_PERIOD = 5

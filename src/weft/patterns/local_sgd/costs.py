@@ -10,10 +10,10 @@ from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.cost import BytesFor
-from weft.patterns.aspects import CostModel, round_header_numel
-from weft.patterns.facts import Facts
+from weft.engine.aspects import CostModel, round_header_numel
+from weft.engine.facts import Facts
+from weft.engine.training.compression_plan import CompressionPlan
 from weft.patterns.model_parallel.device_mesh import DATA, SHARDED
-from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

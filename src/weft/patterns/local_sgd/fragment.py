@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.link import Link, SoloLink
-from weft.patterns.aspects import round_header_numel
-from weft.patterns.training.compressed_buffers import make_buffers
-from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
-from weft.patterns.training.gradient_all_reduce import zero_weight_error
-from weft.patterns.update import multiply
+from weft.engine.aspects import round_header_numel
+from weft.engine.training.compressed_buffers import make_buffers
+from weft.engine.training.flat_buffers import FlatBuffers, flat_buffer
+from weft.engine.training.gradient_all_reduce import zero_weight_error
+from weft.engine.update import multiply
 
 
 class Fragment:

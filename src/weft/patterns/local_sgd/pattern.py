@@ -21,10 +21,7 @@ import msgspec
 
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.comm.link import WORLD
-from weft.errors import ConfigError, Incompatible
-from weft.internals.feature import Feature
-from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.aspects import (
+from weft.engine.aspects import (
     HELD_BACK,
     INNER,
     LOCAL,
@@ -34,14 +31,17 @@ from weft.patterns.aspects import (
     OptionResolver,
     Recovery,
 )
-from weft.patterns.base import CommGroup, Pattern, Role
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.training.compression_plan import CompressionPlan
+from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.errors import ConfigError, Incompatible
+from weft.internals.feature import Feature
+from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.local_sgd.auto import choose_options
 from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
 from weft.patterns.model_parallel.device_mesh import DATA
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.training.compression_plan import CompressionPlan
-from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.utils.fields import option_field
 
 if TYPE_CHECKING:

@@ -8,24 +8,24 @@ import torch
 
 from weft.comm.link import SoloLink
 from weft.config import COMMON_PART, part_of
-from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
-from weft.patterns.local_sgd.costs import ISLAND
-from weft.patterns.local_sgd.fragment import Fragment
-from weft.patterns.local_sgd.pattern import LocalSGD
-from weft.patterns.training.compressed_buffers import STATE
-from weft.patterns.training.exchange import PeriodicExchange, WorkerModel, request_flags
-from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_all_reduce import (
+from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.training.compressed_buffers import STATE
+from weft.engine.training.exchange import PeriodicExchange, WorkerModel, request_flags
+from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.training.gradient_all_reduce import (
     GradientAllReduce,
     RunningBuffers,
     sync_late_buffers,
 )
-from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
-from weft.patterns.update import Update
+from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.engine.update import Update
+from weft.patterns.local_sgd.costs import ISLAND
+from weft.patterns.local_sgd.fragment import Fragment
+from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.resilience.checkpoint import materialize
 
 if TYPE_CHECKING:
-    from weft.patterns.context import Resume
+    from weft.engine.context import Resume
 
 
 class PeriodicAveraging(PeriodicExchange):

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from weft.config import Config
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.preflight.tried_task import TriedTask
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.model_parallel import preflight
-from weft.patterns.preflight.tried_task import TriedTask
 
 
 def model_builder(pattern: LocalSGD, config: Config) -> preflight.model_builder:

@@ -13,8 +13,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
-from weft.patterns.context import Context, Resume
+from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.context import Context, Resume
+from weft.engine.training.compressed_buffers import CompressedBuffers
+from weft.engine.training.exchange import SNAPSHOT, STOP, Exchange
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging, island_optimizer
 from weft.patterns.local_sgd.streaming import StreamingAveraging
@@ -25,8 +27,6 @@ from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.training.compressed_buffers import CompressedBuffers
-from weft.patterns.training.exchange import SNAPSHOT, STOP, Exchange
 from weft.resilience.checkpoint import Slice
 
 

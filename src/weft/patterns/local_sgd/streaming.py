@@ -20,16 +20,16 @@ import torch
 from torch import Tensor
 
 from weft.comm.trace_spans import SECOND_THREAD
+from weft.engine.aspects import LOCAL, OUTER_MOMENTUM
+from weft.engine.context import Resume
+from weft.engine.training.compressed_buffers import CompressedBuffers
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
 from weft.errors import CommError, DeadlineExceeded
-from weft.patterns.aspects import LOCAL, OUTER_MOMENTUM
-from weft.patterns.context import Resume
 from weft.patterns.local_sgd.costs import ROUNDS
 from weft.patterns.local_sgd.fragment import Fragment
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
-from weft.patterns.training.compressed_buffers import CompressedBuffers
-from weft.patterns.training.exchange import WorkerModel
-from weft.patterns.training.gradient_all_reduce import RunningBuffers, add_running_buffers, sync_late_buffers
 
 
 class StreamingAveraging(PeriodicAveraging):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import importlib
 from typing import cast
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.exchange import Exchange
+from weft.engine.training.replica import Replica
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.patterns.local_sgd.streaming import StreamingAveraging
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.replica import Replica
 
 
 def make_replica(ctx: Context, pattern: LocalSGD) -> Replica:

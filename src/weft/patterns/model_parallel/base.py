@@ -19,10 +19,7 @@ from weft.codecs.spec import NONE, parse
 from weft.config import Config, PipelineChoice
 from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
-from weft.errors import ConfigError
-from weft.internals.feature import Feature
-from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
-from weft.patterns.aspects import (
+from weft.engine.aspects import (
     BLOCK_OPTIONS,
     HELD_BACK,
     Capabilities,
@@ -34,8 +31,12 @@ from weft.patterns.aspects import (
     Trials,
     Workload,
 )
-from weft.patterns.base import CommGroup, Pattern, Role
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.option_checks import check_clip_norm, why_codec_not_equivalent
+from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.errors import ConfigError
+from weft.internals.feature import Feature
+from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
 from weft.patterns.model_parallel.device_mesh import AXES, PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
@@ -56,7 +57,6 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     pair_name,
     pairs_of,
 )
-from weft.patterns.option_checks import check_clip_norm, why_codec_not_equivalent
 from weft.plan import LinkPlan, StepPlan
 
 DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from weft.patterns.preflight.abridgement import Abridgement
+from weft.engine.preflight.abridgement import Abridgement
 from weft.task import Task
 
 

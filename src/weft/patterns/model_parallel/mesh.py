@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from weft.codecs.spec import NONE
+from weft.engine.aspects import Trials
 from weft.errors import Incompatible
-from weft.patterns.aspects import Trials
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import AXES, SEQUENCE, Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec

@@ -15,15 +15,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
+from weft.engine.training.blocks import find_blocks
+from weft.engine.training.evaluation import evaluating
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.engine.training.parameter_replacement import optimizer_parameters, replaced_parameters
+from weft.engine.training.parameters import hooked_parameter
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED, ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
-from weft.patterns.training.blocks import find_blocks
-from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
-from weft.patterns.training.parameters import hooked_parameter
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 

@@ -8,8 +8,15 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from weft.engine.facts import Facts, PipelineFacts, TensorFacts, summarize_names
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.training.block_forward import BlockForward
+from weft.engine.training.blocks import find_blocks, kind_of
+from weft.engine.training.evaluation import first_evaluation
+from weft.engine.training.parameter_replacement import check_optimizer_uses_params
+from weft.engine.training.precision import full_precision
 from weft.errors import Incompatible, TaskError
-from weft.patterns.facts import Facts, PipelineFacts, TensorFacts, summarize_names
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import is_gathered_at_once
 from weft.patterns.model_parallel.gather_precision import with_bf16_gathers
@@ -30,13 +37,6 @@ from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.model_parallel.trial_model import SplitModelBuilder
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.preflight.tried_task import TriedTask
-from weft.patterns.training.block_forward import BlockForward
-from weft.patterns.training.blocks import find_blocks, kind_of
-from weft.patterns.training.evaluation import first_evaluation
-from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
-from weft.patterns.training.precision import full_precision
 
 COMPILE_DEADLINE_S = 600
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from weft.codecs.selection import format_rate
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
 
 
 def on_host(facts: Facts, workers: int) -> int:

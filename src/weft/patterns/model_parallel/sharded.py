@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from weft.codecs.spec import NONE
+from weft.engine.aspects import Capabilities
 from weft.errors import ConfigError
-from weft.patterns.aspects import Capabilities
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec

@@ -19,23 +19,23 @@ from torch import Tensor, nn
 from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.data.seeding import key_int
+from weft.engine.facts import Casting, ShardingFacts, summarize_names
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.model import ModelBuilder, restored_on_error
+from weft.engine.preflight.trial_step import NON_FINITE_LOSS
+from weft.engine.training.attributes.attribute_state import PLAIN
+from weft.engine.training.attributes.object_parts import hooks_of
+from weft.engine.training.batch_placement import place_model
+from weft.engine.training.blocks import find_blocks, with_own_parameters
+from weft.engine.training.parameters import check_not_compiled, hooked_parameter
+from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible, WeftError
 from weft.machine.resource_limits import memory_left
-from weft.patterns.facts import Casting, ShardingFacts, summarize_names
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.parameter_checks import check_hooks
 from weft.patterns.model_parallel.replica import deferred_init
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors, swap_values
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.preflight.model import ModelBuilder, restored_on_error
-from weft.patterns.preflight.trial_step import NON_FINITE_LOSS
-from weft.patterns.training.attributes.attribute_state import PLAIN
-from weft.patterns.training.attributes.object_parts import hooks_of
-from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.blocks import find_blocks, with_own_parameters
-from weft.patterns.training.parameters import check_not_compiled, hooked_parameter
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 

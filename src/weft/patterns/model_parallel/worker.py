@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.divergence_check import DivergenceCheck
+from weft.engine.training.exchange import Exchange
+from weft.engine.update import ClipNorm
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.training.divergence_check import DivergenceCheck
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: SplitPattern, kind: type[SplitReplica] = SplitReplica) -> SplitReplica:

@@ -19,7 +19,7 @@ from weft.codecs.base import Codec, CodecKeys
 from weft.codecs.factory import build_codec, preload_kernels
 from weft.codecs.spec import NONE, CodecSpec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
-from weft.patterns.context import Context
+from weft.engine.context import Context
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, tensor_view
 
 ALIGNED = 8  # the byte alignment of each span

@@ -8,11 +8,11 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from weft.engine.update import SparseEntry, Update
 from weft.errors import TaskError
 from weft.patterns.parameter_server.server_connection import ServerConnection
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
 from weft.patterns.parameter_server.worker_model import WorkerReplica
-from weft.patterns.update import SparseEntry, Update
 
 
 class EmbeddingLookup:

@@ -20,11 +20,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.cost import AUTO
-from weft.errors import ConfigError, Incompatible
-from weft.patterns.aspects import Capabilities, CostModel, OptionResolver, Recovery, Workload
-from weft.patterns.base import CommGroup, Role
-from weft.patterns.facts import Facts
-from weft.patterns.option_checks import (
+from weft.engine.aspects import Capabilities, CostModel, OptionResolver, Recovery, Workload
+from weft.engine.facts import Facts
+from weft.engine.option_checks import (
     OTHER_WRITES,
     USE_SCHEDULE,
     WRITE_IN_PLACE,
@@ -32,11 +30,13 @@ from weft.patterns.option_checks import (
     check_autocast,
     why_codec_not_equivalent,
 )
+from weft.engine.pattern import CommGroup, Role
+from weft.engine.report_sections import Section
+from weft.errors import ConfigError, Incompatible
 from weft.patterns.parameter_server import sharding
 from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
-from weft.patterns.report_sections import Section
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

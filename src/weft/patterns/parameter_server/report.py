@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.patterns.report_sections import Chart, Line, ReportTable, Section
+from weft.engine.report_sections import Chart, Line, ReportTable, Section
 
 if TYPE_CHECKING:
     from weft.events import Event

@@ -12,8 +12,8 @@ import torch
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes, SendBufferPool
+from weft.engine.context import Context
 from weft.errors import CommError, DeadlineExceeded, PeerLost
-from weft.patterns.context import Context
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view

@@ -16,8 +16,8 @@ import numpy as np
 from weft.comm.endpoint import Arrival, Joined, Lost, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes
+from weft.engine.context import Context, SafePoint
 from weft.errors import CommError, DeadlineExceeded, PeerLost, TaskError
-from weft.patterns.context import Context, SafePoint
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.replication import Replication

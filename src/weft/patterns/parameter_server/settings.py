@@ -8,9 +8,9 @@ from typing import Literal
 
 from weft.codecs.spec import NONE, STANDALONE_CODECS, CodecSpec, parse
 from weft.cost import AUTO
+from weft.engine.option_checks import check_clip_norm
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import Pattern
-from weft.patterns.option_checks import check_clip_norm
 from weft.utils.fields import option_field
 
 

@@ -16,23 +16,23 @@ from torch import Tensor, nn
 from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.config import COMMON_PART
 from weft.data.seeding import key_int
+from weft.engine.context import Context
+from weft.engine.facts import Facts
+from weft.engine.training.attributes.extra_state import tensors_of
+from weft.engine.training.batch_placement import place_model
+from weft.engine.training.exchange import trainable
+from weft.engine.training.flat_buffers import all_finite
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
+from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
+from weft.engine.training.optimizers.metric_schedule import make_schedule
+from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.training.parameter_replacement import replaced_parameters
+from weft.engine.training.replica import first_names, retie_weights
+from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
-from weft.patterns.context import Context
-from weft.patterns.facts import Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import IndexedRows, ShardLayout, pieces_with_widths
-from weft.patterns.training.attributes.extra_state import tensors_of
-from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.exchange import trainable
-from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
-from weft.patterns.training.optimizers.hyperparameters import adopt_hyperparameters
-from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.patterns.training.parameter_replacement import replaced_parameters
-from weft.patterns.training.replica import first_names, retie_weights
-from weft.patterns.training.rng_state import optimizer_step_rng, seed_everything
 from weft.resilience.checkpoint import check_same_model, materialize
 from weft.task import Parameters
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from weft.comm.collectives import byte_view
 from weft.comm.send_buffers import Bytes
-from weft.patterns.facts import BufferFact, Facts
+from weft.engine.facts import BufferFact, Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.sharding import Piece
 

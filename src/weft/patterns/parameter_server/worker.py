@@ -13,8 +13,11 @@ from typing import cast
 
 import torch
 
+from weft.engine.context import Context, SafePoint, StepReport
+from weft.engine.training.flat_buffers import movable
+from weft.engine.training.loop import MEMORY_STEPS
+from weft.engine.update import Dense, Update
 from weft.errors import TaskError
-from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
@@ -23,9 +26,6 @@ from weft.patterns.parameter_server.server_connection import EvaluationResult, R
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import bytes_of, copy_all, shard_layouts, tensor_view
 from weft.patterns.parameter_server.worker_model import WorkerReplica
-from weft.patterns.training.flat_buffers import movable
-from weft.patterns.training.loop import MEMORY_STEPS
-from weft.patterns.update import Dense, Update
 
 
 class ParameterTransfer:

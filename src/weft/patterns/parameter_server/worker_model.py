@@ -12,14 +12,14 @@ from torch.utils.data import IterableDataset
 from weft.config import COMMON_PART
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
+from weft.engine.context import Context
+from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state
+from weft.engine.training.data_feed import Feed, Split, make_feed
+from weft.engine.training.replica import Replica
+from weft.engine.training.rng_state import seed_everything
+from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError
-from weft.patterns.context import Context
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state
-from weft.patterns.training.data_feed import Feed, Split, make_feed
-from weft.patterns.training.replica import Replica
-from weft.patterns.training.rng_state import seed_everything
-from weft.patterns.update import Update
 
 
 class LocalBatchFeeds:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.history import History

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from markupsafe import Markup
 
 from weft.config import Config
+from weft.engine.report_sections import Section
 from weft.errors import WeftError
 from weft.events import Event
 from weft.patterns import registry
-from weft.patterns.report_sections import Section
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.html_elements import html_table, markup

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Line
+from weft.engine.report_sections import Line
 from weft.report.formatting import Formatter, format_bytes, format_members
 from weft.report.history import Members
 from weft.report.html_elements import concat, html_table, note

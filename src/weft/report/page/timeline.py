@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.charts import GLYPHS, line_chart
 from weft.report.history import History, spread
 from weft.report.html_elements import concat, markup

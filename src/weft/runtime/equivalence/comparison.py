@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from weft.clusters.base import ProcessHandle
+from weft.engine.preflight.batch_state import preserve_attributes
+from weft.engine.training.precision import full_precision
+from weft.engine.training.rounding import rounding_tolerance
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.equivalence_result import Equivalence, StepComparison
-from weft.patterns.preflight.batch_state import preserve_attributes
-from weft.patterns.training.precision import full_precision
-from weft.patterns.training.rounding import rounding_tolerance
 from weft.runtime.equivalence.recorded_steps import Record, load_in_full_precision, load_record
 from weft.runtime.equivalence.reference_loop import ReferenceLoop, squared_norm
 

@@ -19,12 +19,12 @@ from torch import Tensor, nn
 
 from weft.clusters.base import ProcessHandle
 from weft.config import TaskRef
+from weft.engine.training.exchange import Exchange
+from weft.engine.training.precision import full_precision, use_full_precision
+from weft.engine.training.replica import Replica
+from weft.engine.update import Dense, Update
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.task_loading import load_task
-from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.precision import full_precision, use_full_precision
-from weft.patterns.training.replica import Replica
-from weft.patterns.update import Dense, Update
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 from weft.task import Task
 

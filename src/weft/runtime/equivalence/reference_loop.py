@@ -15,18 +15,15 @@ from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
-from weft.job.equivalence_plan import EquivalenceRequest
-from weft.patterns import registry
-from weft.patterns.context import Context
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
-from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.data_feed import make_feed, weighted_batch
-from weft.patterns.training.devices import worker_device
-from weft.patterns.training.exchange import trainable
-from weft.patterns.training.optimizers.combined_optimizer import build_optimizer
-from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.replica import NULL_CONTEXT, split_microbatches
-from weft.patterns.training.rng_state import (
+from weft.engine.context import Context
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.data_feed import make_feed, weighted_batch
+from weft.engine.training.devices import worker_device
+from weft.engine.training.exchange import trainable
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.metric_schedule import make_schedule
+from weft.engine.training.replica import NULL_CONTEXT, split_microbatches
+from weft.engine.training.rng_state import (
     host_rng_state,
     optimizer_step_rng,
     preserve_host_rng,
@@ -35,7 +32,10 @@ from weft.patterns.training.rng_state import (
     seed_torch,
     set_host_rng_state,
 )
-from weft.patterns.training.task_device import assign_device, build_model
+from weft.engine.training.task_device import assign_device, build_model
+from weft.job.equivalence_plan import EquivalenceRequest
+from weft.patterns import registry
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.task import Parameters, Task
 
 

@@ -10,10 +10,10 @@ from torch.autograd import Variable
 from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
+from weft.engine.context import Resume
+from weft.engine.training.collected_gradients import assign_gradients
 from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
-from weft.patterns.context import Resume
-from weft.patterns.training.collected_gradients import assign_gradients
 from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.synchronous import Synchronous

@@ -14,22 +14,22 @@ from torch.utils._pytree import tree_map
 from weft import events
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART, part_of
-from weft.errors import CheckpointError
-from weft.patterns import registry
-from weft.patterns.aspects import INNER
-from weft.patterns.base import dropped_state
-from weft.patterns.checkpoint_conversion import drop_extra_state
-from weft.patterns.context import Resume
-from weft.patterns.training.attributes.attribute_state import abbreviate_names
-from weft.patterns.training.attributes.extra_state import place_extra_state
-from weft.patterns.training.huggingface_meta import huggingface_meta
-from weft.patterns.training.optimizers.optimizer_state import (
+from weft.engine.aspects import INNER
+from weft.engine.checkpoint_conversion import drop_extra_state
+from weft.engine.context import Resume
+from weft.engine.pattern import dropped_state
+from weft.engine.training.attributes.attribute_state import abbreviate_names
+from weft.engine.training.attributes.extra_state import place_extra_state
+from weft.engine.training.huggingface_meta import huggingface_meta
+from weft.engine.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
     optimizer_state_by_name,
 )
-from weft.patterns.training.rng_state import generator_state, set_generator_state
-from weft.patterns.training.saved_tensors import place_like
+from weft.engine.training.rng_state import generator_state, set_generator_state
+from weft.engine.training.saved_tensors import place_like
+from weft.errors import CheckpointError
+from weft.patterns import registry
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint.store import save_jointly
 from weft.resilience.checkpoint.writer import PartWriter

@@ -24,8 +24,8 @@ from torch.utils.data import (
 
 from weft.comm.link import Link, all_gather_object
 from weft.data.seeding import key_int
+from weft.engine.training.rng_state import generator_state, set_generator_state
 from weft.errors import DataError, Incompatible
-from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.scripts.attached import sampling
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.lockstep import Call

@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from weft.comm.link import Link, all_gather_object
+from weft.engine.training.batch_placement import tensors_in
 from weft.errors import DataError
-from weft.patterns.training.batch_placement import tensors_in
 
 MARK = "_weft_share"  # the attribute that tags a batch's tensors with their LocalBatch
 

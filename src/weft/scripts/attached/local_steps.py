@@ -14,14 +14,14 @@ from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD, all_gather_object
+from weft.engine.context import Resume
+from weft.engine.training.collected_gradients import assign_gradients
+from weft.engine.training.optimizers.outer_optimizer import Outer
+from weft.engine.training.traffic_meter import Meter
 from weft.errors import Incompatible
-from weft.patterns.context import Resume
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
-from weft.patterns.training.collected_gradients import assign_gradients
-from weft.patterns.training.optimizers.outer_optimizer import Outer
-from weft.patterns.training.traffic_meter import Meter
 from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call, Position
 from weft.scripts.attached.training import Training

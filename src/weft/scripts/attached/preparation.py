@@ -9,10 +9,10 @@ from torch import nn
 
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
+from weft.engine.training.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.errors import Incompatible
 from weft.internals.scripts import ATTACHED
 from weft.patterns import registry
-from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.lockstep import Lockstep
 from weft.scripts.attached.training import Training

@@ -17,8 +17,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from weft.patterns.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
-from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.engine.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
+from weft.engine.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.scripts.checksums import checksum_of_samples
 from weft.scripts.hints import is_script_file
 

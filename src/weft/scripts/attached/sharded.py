@@ -20,6 +20,9 @@ from torch.utils._pytree import tree_map
 from weft.comm.link import Link, T, WrappedLink, all_gather_object
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
+from weft.engine.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
+from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
 from weft.patterns.model_parallel.replica.live_sharding import (
@@ -30,9 +33,6 @@ from weft.patterns.model_parallel.replica.live_sharding import (
 )
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
-from weft.patterns.training.memory_layout import in_layout_of
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call, Lockstep, Position
 from weft.scripts.attached.synchronous import Synchronous

@@ -20,14 +20,14 @@ from torch.utils.hooks import RemovableHandle
 
 from weft.comm.link import WORLD, Link
 from weft.data.seeding import key_int
+from weft.engine.context import Resume, StepReport
+from weft.engine.facts import Facts
+from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.training.optimizers.optimizer_state import inner_optimizers
+from weft.engine.training.rng_state import seed_torch
+from weft.engine.training.traffic_meter import Meter
 from weft.errors import Incompatible, Mismatch
 from weft.machine.allocator import reuse_memory_between_steps
-from weft.patterns.context import Resume, StepReport
-from weft.patterns.facts import Facts
-from weft.patterns.training.memory_layout import in_layout_of
-from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
-from weft.patterns.training.rng_state import seed_torch
-from weft.patterns.training.traffic_meter import Meter
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.attached.local_batches import LocalBatch, mark, marked_in, moved

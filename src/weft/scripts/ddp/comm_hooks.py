@@ -13,10 +13,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from weft.codecs.spec import NONE
 from weft.comm.link import Link
+from weft.engine.facts import Facts
+from weft.engine.training.collected_gradients import coalesced, collect_gradients
+from weft.engine.update import Dense, Update
 from weft.errors import Incompatible
-from weft.patterns.facts import Facts
-from weft.patterns.training.collected_gradients import coalesced, collect_gradients
-from weft.patterns.update import Dense, Update
 from weft.scripts.ddp.reducer import GradientWatcher, reduced_parameters
 from weft.scripts.gradient_exchange import (
     PassFlag,

@@ -20,9 +20,9 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
 from weft.comm.link import Link
+from weft.engine.facts import Facts
 from weft.errors import Incompatible, PeerLost
 from weft.internals.ddp import LOCAL_MODELS
-from weft.patterns.facts import Facts
 from weft.scripts.ddp.comm_hooks import CommHook
 from weft.scripts.periodic_exchange import checksum_of_trained, periodic_exchange
 

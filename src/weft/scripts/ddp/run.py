@@ -22,9 +22,9 @@ from torch.utils.hooks import RemovableHandle
 
 from weft.comm.link import Link, all_gather_object
 from weft.cost import ring_all_reduce_bytes
+from weft.engine.facts import Facts
 from weft.errors import DeadlineExceeded, Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
-from weft.patterns.facts import Facts
 from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
 from weft.scripts.ddp.deferral import POINT_TO_POINT, Deferral, blocking_methods, leaves_of_backward

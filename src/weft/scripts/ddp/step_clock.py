@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link
-from weft.patterns.context import Context, StepReport
-from weft.patterns.training.traffic_meter import Meter
+from weft.engine.context import Context, StepReport
+from weft.engine.training.traffic_meter import Meter
 
 
 class StepClock:

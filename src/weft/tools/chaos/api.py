@@ -21,10 +21,10 @@ from weft.driver.launch import new_name
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import open_cluster
 from weft.driver.unknown_arguments import explains_unknown_arguments
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
 from weft.job.references import name_pattern
 from weft.patterns import registry
-from weft.patterns.base import Pattern
 from weft.report.exporters import SilentObserver
 from weft.scripts.launch.launcher import check_script
 from weft.scripts.launch.trials import is_script, reject_task_settings

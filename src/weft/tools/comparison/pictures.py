@@ -9,7 +9,7 @@ from statistics import median
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Flag, line_chart
 from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import concat, html_table, markup

@@ -10,9 +10,9 @@ from typing import Any
 
 from weft.clusters.interrupts import Interrupts
 from weft.driver.planning.prepare import Prepared
+from weft.engine.pattern import describe_failure
+from weft.engine.training.compression_plan import TOO_SMALL
 from weft.patterns import registry
-from weft.patterns.base import describe_failure
-from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, Trial, trial_of

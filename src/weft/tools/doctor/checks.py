@@ -25,9 +25,9 @@ from weft.clusters.ssh import Hosts
 from weft.clusters.temporary_workers import call, call_all
 from weft.config import Config, TaskRef
 from weft.driver import make_config, start
+from weft.engine.tolerances import TOLERANCES
 from weft.errors import ConfigError, Incompatible, Interrupted, OutdatedLibrary, WeftError
 from weft.patterns.registry import PATTERNS
-from weft.patterns.tolerances import TOLERANCES
 from weft.report.exporters import Observer
 from weft.tools.doctor.findings import Driver, Finding, count, judge_driver, judge_shared_memory
 from weft.utils.safe_text import sanitize

@@ -17,9 +17,9 @@ from torch import Tensor
 from weft.clusters.base import ProcessHandle
 from weft.comm.shm import supported
 from weft.comm.torch_distributed import has_nccl
+from weft.engine.training.precision import full_precision
 from weft.errors import CommError
 from weft.machine.resource_limits import memory_left, usable_cores
-from weft.patterns.training.precision import full_precision
 from weft.report.formatting import format_bytes
 from weft.tools.doctor.findings import Driver, count
 from weft.version import __version__

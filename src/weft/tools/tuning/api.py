@@ -17,10 +17,10 @@ import optuna
 
 from weft.clusters.interrupts import Interrupts
 from weft.config import COMPARISON_SETTINGS
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
-from weft.patterns.base import Pattern
 from weft.report.audience import progress_console
 from weft.report.notebook import in_notebook
 from weft.report.trackers import check_installed, parse_trackers

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
-from weft.patterns.report_sections import Chart, Line
+from weft.engine.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import Formatter, format_metric, format_share
 from weft.report.html_elements import concat, markup, note

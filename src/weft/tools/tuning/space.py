@@ -12,8 +12,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from weft.engine.aspects import BLOCK_OPTIONS
 from weft.errors import ConfigError, UnknownName
-from weft.patterns.aspects import BLOCK_OPTIONS
 from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe, parse_literal, split_items
 from weft.utils.safe_text import hide_option

@@ -13,6 +13,8 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.data.seeding import key_int
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.parameter_replacement import replace_parameters
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline import stage_profiler
 from weft.patterns.model_parallel.pipeline.backward import full_backward, input_gradient, needing_gradients
@@ -20,8 +22,6 @@ from weft.patterns.model_parallel.pipeline.preflight import learn
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.parameter_replacement import replace_parameters
 
 
 class Pair(NamedTuple):

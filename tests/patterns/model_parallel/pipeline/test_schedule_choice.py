@@ -15,11 +15,10 @@ from weft.codecs.selection import LinkRow
 from weft.config import Config, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.driver.planning.auto_choices import MeasureResults, Resolved, representative_pairs, resolve
+from weft.engine.facts import Facts
 from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
-from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     PipelineOptions,
@@ -27,6 +26,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     choose,
     worthwhile_microbatches,
 )
+from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.report.exporters import SilentObserver
 from weft.testing import throttle
 

@@ -15,9 +15,9 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft.driver.request import make_config
+from weft.engine.preflight.trial import preflight
 from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, tensor_parallel_context
 from weft.patterns.model_parallel.tensor.partition_plan import learn
-from weft.patterns.preflight.trial import preflight
 
 VOCAB = 101
 WIDTH = 36

@@ -12,17 +12,17 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import keyed
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
+from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
+from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.training.replica import EVAL_BATCH_FACTOR, Replica
+from weft.engine.training.rng_state import preserve_host_rng
+from weft.engine.training.running_buffers import ModelBuffers, discard_writes
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
-from weft.patterns.training.evaluation import MetricTotals, evaluate_batch, evaluating
-from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
-from weft.patterns.training.rng_state import preserve_host_rng
-from weft.patterns.training.running_buffers import ModelBuffers, discard_writes
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
 

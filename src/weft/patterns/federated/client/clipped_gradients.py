@@ -20,12 +20,12 @@ from torch.func import vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
+from weft.engine.training.batches import check_loss
+from weft.engine.training.evaluation import evaluating
+from weft.engine.training.exchange import trainable
+from weft.engine.training.precision import full_precision
+from weft.engine.update import EPSILON
 from weft.patterns.federated.client.functional import TOLERANCE, substituted
-from weft.patterns.training.batches import check_loss
-from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.exchange import trainable
-from weft.patterns.training.precision import full_precision
-from weft.patterns.update import EPSILON
 from weft.task import Task, count_examples
 
 #: From fastest to slowest. "factored" is "vmap", but derives the gradients of Linear and Conv2d layers from their

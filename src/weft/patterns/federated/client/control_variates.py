@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.link import Link
+from weft.engine.training.flat_buffers import FlatBuffers
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 class DriftCorrection(ABC):

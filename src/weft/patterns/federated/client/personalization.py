@@ -7,6 +7,7 @@ import math
 import torch
 from torch import Tensor, nn
 
+from weft.engine.training.replica import Replica
 from weft.errors import Incompatible
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client_state import ClientState
@@ -14,7 +15,6 @@ from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
-from weft.patterns.training.replica import Replica
 
 NORMS = (
     nn.modules.batchnorm._NormBase,  # BatchNorm and InstanceNorm

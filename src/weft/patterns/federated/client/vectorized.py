@@ -18,6 +18,10 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.memory_layout import in_layout_of
+from weft.engine.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
+from weft.engine.training.precision import full_precision
 from weft.errors import TaskError
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.control_variates import DriftCorrection
@@ -27,10 +31,6 @@ from weft.patterns.federated.client.traced_graph import Traced, compiled, simpli
 from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
-from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.memory_layout import in_layout_of
-from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
-from weft.patterns.training.precision import full_precision
 from weft.task import Task, count_examples
 
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check

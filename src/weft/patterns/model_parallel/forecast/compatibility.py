@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from weft.config import Config
+from weft.engine.option_checks import OTHER_WRITES, USE_SCHEDULE, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
-from weft.patterns.option_checks import OTHER_WRITES, USE_SCHEDULE, WRITE_IN_PLACE, check_accumulate, check_autocast
 
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weft.codecs.spec import NONE
-from weft.patterns.facts import ParamFact
+from weft.engine.facts import ParamFact
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.scaled_facts import activation_bytes

@@ -10,7 +10,7 @@ from functools import cached_property
 import msgspec
 
 from weft.codecs.spec import NONE
-from weft.patterns.facts import Facts, ParamFact
+from weft.engine.facts import Facts, ParamFact
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, PipelineOptions, choose
 

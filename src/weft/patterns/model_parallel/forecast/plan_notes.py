@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from weft.codecs.selection import format_size, format_time
 from weft.codecs.spec import NONE, is_compressed
-from weft.patterns.facts import summarize_names
+from weft.engine.facts import summarize_names
 from weft.patterns.model_parallel.device_mesh import TENSOR
 from weft.patterns.model_parallel.forecast.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from weft.codecs.spec import AUTO, NONE, parse, usages
+from weft.engine.facts import ParamFact
+from weft.engine.training.compression_plan import CompressionPlan
 from weft.errors import Incompatible
-from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
-from weft.patterns.training.compression_plan import CompressionPlan
 
 COMPRESS: dict[str, Any] = {
     "doc": f"Compression of the gradients that replicas exchange: none, {', '.join(usages(of_gradients=False))}."

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from weft.cost import GIGABIT, UNMEASURED, BytesFor, LinkSpeed
-from weft.patterns.facts import Facts
+from weft.engine.facts import Facts
 from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, Layout
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable

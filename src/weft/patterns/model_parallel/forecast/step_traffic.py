@@ -9,8 +9,8 @@ from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, background_transport, reduce_scatter_bytes, ring_all_reduce_bytes
-from weft.patterns.aspects import tail_numel
-from weft.patterns.facts import ParamFact
+from weft.engine.aspects import tail_numel
+from weft.engine.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.replica_compression import compression

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from weft.comm.link import WORLD
-from weft.patterns.aspects import tail_numel
-from weft.patterns.base import CommGroup
+from weft.engine.aspects import tail_numel
+from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, PIPELINE
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order

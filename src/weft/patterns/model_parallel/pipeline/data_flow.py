@@ -16,16 +16,16 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
+from weft.engine.facts import DataFlow
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.activation_memory import version_of
+from weft.engine.training.attributes.attribute_state import PLAIN
+from weft.engine.training.blocks import kind_of
+from weft.engine.training.evaluation import evaluating
 from weft.errors import TaskError
-from weft.patterns.facts import DataFlow
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.activation_memory import version_of
-from weft.patterns.training.attributes.attribute_state import PLAIN
-from weft.patterns.training.blocks import kind_of
-from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 
 

@@ -14,8 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.channel import NcclChannel, TensorChannel, close_all, fail_together
+from weft.engine.context import Context
+from weft.engine.training.batches import check_loss
+from weft.engine.training.parameter_replacement import replace_parameters
+from weft.engine.training.rng_state import preserve_host_rng, seed_everything
+from weft.engine.training.running_buffers import discard_writes
 from weft.errors import CommError, PeerLost
-from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.backward import (
     full_backward,
     input_gradient,
@@ -28,10 +32,6 @@ from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
-from weft.patterns.training.batches import check_loss
-from weft.patterns.training.parameter_replacement import replace_parameters
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
-from weft.patterns.training.running_buffers import discard_writes
 
 
 class ForwardResult(NamedTuple):

@@ -9,14 +9,14 @@ from typing import Any
 
 from torch import nn
 
+from weft.engine.facts import PipelineFacts, TensorFacts
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.blocks import find_blocks
 from weft.errors import Incompatible, TaskError
-from weft.patterns.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import DryRun
 from weft.patterns.model_parallel.pipeline.stage_profiler import profile
 from weft.patterns.model_parallel.pipeline.stage_runner import OutOfOrder, StagedModel
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.blocks import find_blocks
 from weft.task import Task
 
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from weft.codecs.selection import format_size
 from weft.config import Config, PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
+from weft.engine.facts import Facts, ItemFact, PipelineFacts
 from weft.errors import ConfigError
-from weft.patterns.facts import Facts, ItemFact, PipelineFacts
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, channel_order
 from weft.patterns.model_parallel.pipeline.schedule.choose import (

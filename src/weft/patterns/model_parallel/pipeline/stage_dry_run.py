@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.training.parameter_replacement import replaced_parameters
+from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.training.parameter_replacement import replaced_parameters
-from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.utils.tracebacks import one_line
 
 TOLERANCE = 1e-3  # exceeds float32 rounding from a different summation order

@@ -12,9 +12,12 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from weft.engine.facts import ItemFact
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.activation_memory import SavedBytes
+from weft.engine.training.gpu_clock import synchronized_time
 from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
-from weft.patterns.facts import ItemFact
 from weft.patterns.model_parallel.pipeline.backward import (
     full_backward,
     input_gradient,
@@ -22,9 +25,6 @@ from weft.patterns.model_parallel.pipeline.backward import (
 )
 from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel
 from weft.patterns.model_parallel.pipeline.tape import Boundary
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.activation_memory import SavedBytes
-from weft.patterns.training.gpu_clock import synchronized_time
 
 T = TypeVar("T")
 

@@ -17,13 +17,13 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.engine.facts import DataFlow
+from weft.engine.training.blocks import kind_of
+from weft.engine.training.precision import without_compilation
+from weft.engine.training.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.errors import TaskError
-from weft.patterns.facts import DataFlow
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
 from weft.patterns.model_parallel.torch_functions import tensors_of
-from weft.patterns.training.blocks import kind_of
-from weft.patterns.training.precision import without_compilation
-from weft.patterns.training.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.task import Task
 
 REST = "the rest"  # the item after the last block

@@ -23,11 +23,11 @@ from torch import Tensor, nn
 from torch._C import DisableTorchFunction
 from torch.overrides import TorchFunctionMode
 
+from weft.engine.training.activation_memory import local_tensor
+from weft.engine.training.attributes.attribute_state import PLAIN
 from weft.errors import TaskError
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.torch_functions import tensors_of, value_inputs, with_stand_in
-from weft.patterns.training.activation_memory import local_tensor
-from weft.patterns.training.attributes.attribute_state import PLAIN
 
 LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
 STATE = (-1, -1)  # its value for parameters and running buffers

@@ -26,9 +26,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from weft.engine.training.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.patterns.model_parallel.forecast.plan_notes import LARGE_BYTES
 from weft.patterns.model_parallel.torch_functions import tensors_of
-from weft.patterns.training.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.utils.tracebacks import one_line
 
 CPU = torch.device("cpu")

@@ -12,9 +12,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map
 
 from weft.comm.link import Link
+from weft.engine.training.precision import without_compilation
 from weft.patterns.model_parallel.dtensors import SAFE_WHEN_SHARDED
 from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
-from weft.patterns.training.precision import without_compilation
 
 FINISHED = -1  # requested instead of a block's index
 

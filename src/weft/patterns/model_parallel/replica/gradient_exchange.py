@@ -11,6 +11,10 @@ from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART, part_of
+from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
+from weft.engine.training.flat_buffers import FlatBuffers
+from weft.engine.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
+from weft.engine.update import ClipNorm, Dense, Update, multiply
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
@@ -18,14 +22,10 @@ from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
-from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
-from weft.patterns.update import ClipNorm, Dense, Update, multiply
 from weft.resilience.checkpoint import materialize
 
 if TYPE_CHECKING:
-    from weft.patterns.context import Resume
+    from weft.engine.context import Resume
 
 
 class SplitMean(GradientAllReduce):

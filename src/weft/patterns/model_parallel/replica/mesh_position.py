@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weft.comm.link import Link, SoloLink
-from weft.patterns.context import Context
+from weft.engine.context import Context
 from weft.patterns.model_parallel.device_mesh import PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 

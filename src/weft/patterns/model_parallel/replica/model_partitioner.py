@@ -22,8 +22,8 @@ from torch.distributed.tensor import DTensor
 from weft.comm.link import Link
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
+from weft.engine.facts import TensorFacts
 from weft.errors import Mismatch
-from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.device_mesh import AXES, DATA, SHARDED, TENSOR
 from weft.patterns.model_parallel.pipeline.executor import drop_unused_parameters
 from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline

@@ -16,6 +16,14 @@ from torch.distributed.tensor import DTensor
 
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
+from weft.engine.training.batch_placement import place_model
+from weft.engine.training.batches import SPARE_BATCH_SIZE
+from weft.engine.training.blocks import find_blocks
+from weft.engine.training.evaluation import validate_sums
+from weft.engine.training.parameter_replacement import keeping_attributes
+from weft.engine.training.replica import Replica, check_inputs, first_names
+from weft.engine.training.rng_state import preserve_host_rng
+from weft.engine.update import Update
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
@@ -35,18 +43,10 @@ from weft.patterns.model_parallel.replica.replaced_modules import forbid_replace
 from weft.patterns.model_parallel.replica.sliced_state import SlicedState
 from weft.patterns.model_parallel.tensor.compiled_blocks import accepting_unused_outputs
 from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
-from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.batches import SPARE_BATCH_SIZE
-from weft.patterns.training.blocks import find_blocks
-from weft.patterns.training.evaluation import validate_sums
-from weft.patterns.training.parameter_replacement import keeping_attributes
-from weft.patterns.training.replica import Replica, check_inputs, first_names
-from weft.patterns.training.rng_state import preserve_host_rng
-from weft.patterns.update import Update
 from weft.utils.tracebacks import one_line
 
 if TYPE_CHECKING:
-    from weft.patterns.context import Context
+    from weft.engine.context import Context
 
 
 class SplitReplica(Replica):

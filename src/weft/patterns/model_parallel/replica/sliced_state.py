@@ -13,7 +13,14 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
-from weft.patterns.facts import ParamFact
+from weft.engine.facts import ParamFact
+from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
+from weft.engine.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    scalar,
+    shapes,
+)
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE
 from weft.patterns.model_parallel.dtensors import (
     ReadFullValues,
@@ -25,13 +32,6 @@ from weft.patterns.model_parallel.dtensors import (
 )
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
-from weft.patterns.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
-from weft.patterns.training.optimizers.optimizer_state import (
-    load_optimizer_state_by_name,
-    optimizer_state_by_name,
-    scalar,
-    shapes,
-)
 from weft.resilience.checkpoint import Slice, StoredTensor, materialize
 
 

@@ -18,8 +18,14 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
+from weft.engine.facts import TensorFacts
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.activation_memory import SavedBytes
+from weft.engine.training.blocks import find_blocks
+from weft.engine.training.evaluation import evaluating
+from weft.engine.training.gpu_clock import synchronized_time
+from weft.engine.training.replica import first_names
 from weft.errors import CommError, Incompatible
-from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.patterns.model_parallel.tensor.parallelize import (
@@ -29,12 +35,6 @@ from weft.patterns.model_parallel.tensor.parallelize import (
     tensor_parallel_context,
 )
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs, is_sharded
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.activation_memory import SavedBytes
-from weft.patterns.training.blocks import find_blocks
-from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.gpu_clock import synchronized_time
-from weft.patterns.training.replica import first_names
 from weft.task import Task
 
 REPEATS = 2  # number of timed steps

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard, distr
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.distributed.tensor.parallel import loss_parallel
 
-from weft.patterns.facts import TensorFacts
+from weft.engine.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
 from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, install_sequence_hooks
 from weft.patterns.model_parallel.tensor.sharded_ops import use_sharded_ops

@@ -19,14 +19,14 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from weft.engine.facts import TensorFacts
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.training.blocks import find_blocks, kind_of
 from weft.errors import Incompatible, TaskError, WeftError
-from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
 from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
-from weft.patterns.preflight.abridgement import Abridgement
-from weft.patterns.training.blocks import find_blocks, kind_of
 from weft.task import Task
 from weft.utils.tracebacks import one_line
 

@@ -10,12 +10,12 @@ import torch
 
 from weft.config import COMMON_PART
 from weft.data.seeding import key_int
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.data_feed import make_feed
+from weft.engine.training.huggingface_meta import huggingface_meta
+from weft.engine.training.rng_state import host_rng_state, seed_everything
 from weft.patterns.parameter_server.shard import FullModel, merge_shard_states
 from weft.patterns.parameter_server.tensor_layout import ShardLayout
-from weft.patterns.training.data_feed import make_feed
-from weft.patterns.training.huggingface_meta import huggingface_meta
-from weft.patterns.training.rng_state import host_rng_state, seed_everything
 
 
 class CheckpointBuilder:

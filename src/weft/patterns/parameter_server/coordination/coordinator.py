@@ -10,8 +10,9 @@ from typing import Any
 import msgspec
 
 from weft.comm.endpoint import Lost, Silent
+from weft.engine.context import LeadershipLost, SafePoint, StepReport
+from weft.engine.training.evaluation import MetricTotals
 from weft.errors import Incompatible, PeerLost
-from weft.patterns.context import LeadershipLost, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
 from weft.patterns.parameter_server.coordination.checkpoint_builder import CheckpointBuilder
@@ -23,7 +24,6 @@ from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
-from weft.patterns.training.evaluation import MetricTotals
 
 SMALL_SHARD_BYTES = 64 << 10  # up to this size, saving two messages matters more than transferring shards in parallel
 

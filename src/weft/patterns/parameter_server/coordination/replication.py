@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from weft.comm.endpoint import Lost, Silent
+from weft.engine.context import StepReport
 from weft.errors import CommError
-from weft.patterns.context import StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.election import ElectionManager

@@ -6,14 +6,14 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-from weft.patterns.context import Context
+from weft.engine.context import Context
+from weft.engine.training.evaluation import MetricTotals
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.state_transfer import dtype_named
 from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayout, rows_bytes
-from weft.patterns.training.evaluation import MetricTotals
 
 # These are tuples, because an inline union would be rebuilt on every isinstance() call.
 FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.PullRows, m.Push)

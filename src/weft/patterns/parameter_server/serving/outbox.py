@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from weft.comm.endpoint import Sending
-from weft.patterns.context import Context, StepReport
+from weft.engine.context import Context, StepReport
 from weft.patterns.parameter_server import messages as m
 
 

@@ -8,8 +8,10 @@ from typing import Any, cast
 
 from weft.comm.endpoint import Lost
 from weft.comm.send_buffers import Bytes
+from weft.engine.context import Context, SafePoint, StepReport
+from weft.engine.training.optimizers.metric_schedule import step_on_scores
+from weft.engine.update import EPSILON
 from weft.errors import CommError
-from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import ServerStatus, Voter, first_view
@@ -24,8 +26,6 @@ from weft.patterns.parameter_server.serving.state_transfer import encode_state
 from weft.patterns.parameter_server.shard import FullModel, PushedGradient, ShardStore, check_finite
 from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
 from weft.patterns.parameter_server.work_queue import Share
-from weft.patterns.training.optimizers.metric_schedule import step_on_scores
-from weft.patterns.update import EPSILON
 from weft.resilience.scoreboard import Scores
 
 Handlers = dict[type, Callable[..., None]]

@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 import torch
 
+from weft.engine.training.optimizers.optimizer_state import dtype_name
 from weft.errors import CommError, WeftError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.tensor_layout import bytes_of
-from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.resilience.checkpoint import state as tree
 
 

@@ -18,11 +18,11 @@ from torch.utils.data import default_collate
 
 from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
+from weft.engine.tolerances import TOLERANCES
+from weft.engine.training.divergence_check import numeric_options
+from weft.engine.training.optimizers.optimizer_state import options_of
+from weft.engine.training.rng_state import generator_state, host_rng_state
 from weft.errors import Incompatible, NotEquivalent, WeftError
-from weft.patterns.tolerances import TOLERANCES
-from weft.patterns.training.divergence_check import numeric_options
-from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.rng_state import generator_state, host_rng_state
 from weft.scripts.attached.equivalence.replay import Replay, Tape
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.lockstep import Lockstep

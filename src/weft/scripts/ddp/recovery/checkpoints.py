@@ -22,9 +22,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from weft.engine.training.rng_state import host_rng_state, set_host_rng_state
 from weft.errors import CheckpointError, ConfigError, Incompatible
 from weft.machine.child_processes import handle_stop_signals, shield_children
-from weft.patterns.training.rng_state import host_rng_state, set_host_rng_state
 from weft.resilience.intervals import SaveTimer
 from weft.scripts.checksums import are_close, checksum
 from weft.scripts.process import Process

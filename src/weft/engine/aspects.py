@@ -1,0 +1,448 @@
+"""Helper classes through which a pattern describes its costs, workload, recovery, options and stage placement.
+
+The defaults suit synchronous data parallelism. To change one, a pattern subclasses the helper and returns an instance
+from the matching property, such as ``Pattern.workload``. Only ``CostModel`` must be implemented. This module does not
+import torch.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+
+from weft.config import Config, PipelineChoice
+from weft.cost import ADD_BYTES_PER_S, SAME_MEMORY, UNMEASURED, BytesFor
+from weft.engine.facts import Facts
+from weft.plan import LinkPlan, StepPlan
+
+if TYPE_CHECKING:
+    from weft.task import Task
+#: The options that wrap each block's forward pass, with their help texts.
+BLOCK_OPTIONS = {
+    "recompute": "Apply activation checkpointing to each block. This uses less memory and more time.",
+    "compile": "Apply torch.compile to each block.",
+}
+
+
+Trials = Literal["auto", "always", "never"]
+#: The values that each rank sends with its gradients, in order: weight, loss, stop flag, seconds, number of newly
+#: written buffers, parameter checksum.
+NUM_COLUMNS = 6
+LOOP_S = 0.2e-3  # overhead of the training loop per step
+EXCHANGE_S = 0.5e-3  # fixed CPU time per exchange, for packing, coordination and unpacking
+
+
+def tail_numel(world: int, num_params: int) -> int:
+    """Return the number of float64 bookkeeping values that are all-reduced along with the gradients.
+
+    Each rank contributes ``NUM_COLUMNS`` values, such as its loss. There is also one value per parameter, which counts
+    the ranks that have a gradient for it.
+    """
+    return world * NUM_COLUMNS + num_params
+
+
+def round_header_numel(world: int) -> int:
+    """Return the number of float64 bookkeeping values that accompany the parameter deltas when workers average.
+
+    Each rank sends its weight, a stop flag and its number of newly written buffers.
+    """
+    return 3 * world
+
+
+#: The kinds of checkpoint state that only some patterns have.
+HELD_BACK = "held back"
+INNER = "inner"
+OUTER = "outer"
+LOCAL = "local"
+SERVED = "served"
+CLIENTS = "clients"
+OWN = "own"
+UNSENT = "unsent"
+PAST = "past"
+
+OUTER_MOMENTUM = "outer momentum"  # the checkpoint key of the OUTER state
+
+
+@dataclass(frozen=True)
+class ExtraState:
+    """A description of state that a pattern adds to checkpoints, beyond what a single process would save.
+
+    A resumed run keeps the state only if its own pattern declares the same ``kind`` and ``layout``.
+
+    Attributes:
+        kind: The kind of state, such as ``OUTER``.
+        layout: How the state is arranged, for example across how many workers.
+        otherwise: A note for the plan on what happens to the state if it cannot be kept. Empty if nothing is lost.
+    """
+
+    kind: str
+    layout: str
+    otherwise: str
+
+
+P_co = TypeVar("P_co", covariant=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capabilities:
+    """The features that a pattern supports, regardless of its options."""
+
+    #: Workers hold parts of one model, and need a process each.
+    splits_model: bool = False
+    supports_gpus: bool = True
+    #: Workers on GPUs send copies of their tensors from host memory, so they use the links for CPUs instead of NCCL.
+    sends_from_host: bool = False
+    #: Batch sizes can follow the workers' speeds (``--balance auto``), because each exchange carries their step times.
+    supports_balancing: bool = False
+    #: It has a ``combine`` option with rules that tolerate Byzantine workers or clients.
+    supports_robust_aggregation: bool = False
+    #: Workers may join a running job.
+    is_elastic: bool = False
+    #: Its processes exchange messages through an endpoint, and also run collectives over it.
+    has_peer_collectives: bool = False
+    #: The candidates for ``compress=auto``, least lossy first. List only codecs known to converge like no compression.
+    auto_codecs: tuple[str, ...] = ()
+
+    #: Workers create the task's optimizer. Otherwise servers do.
+    workers_run_optimizer: bool = True
+    #: The optimizer may have ``train()`` and ``eval()`` modes, as schedule-free optimizers do.
+    supports_optimizer_modes: bool = False
+    #: What an optimizer step may write besides its parameters: "task", "model" attributes, or "frozen" parameters.
+    step_may_write: tuple[str, ...] = ()
+    #: Which values stored by ``Task.loss`` the optimizer step may read: those that depend on the number of "calls", or
+    #: also those that depend on the batch ("loss").
+    step_may_read: tuple[str, ...] = ()
+    #: Checkpoints include the plain attributes of the task, the model and the optimizer.
+    saves_attributes: bool = False
+
+
+class Aspect(Generic[P_co]):
+    def __init__(self, pattern: P_co) -> None:
+        self.pattern = pattern
+
+
+class CostModel(Aspect[P_co], ABC):
+    """Predictions of traffic, memory and time, for the plan and for ``weft compare``."""
+
+    @abstractmethod
+    def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
+        """Predict the traffic of one training step.
+
+        ``bytes_for(n, world)`` returns the bytes that one rank sends to all-reduce ``n`` bytes.
+        """
+
+    @abstractmethod
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return the bytes that one worker needs, by purpose."""
+
+    def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return the memory of process ``member`` in bytes, by purpose. Override this for roles other than workers."""
+        return self.worker_memory(facts, workers, transport)
+
+    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
+        return 1.0
+
+    def overlap(self, facts: Facts, config: Config, transport: str) -> tuple[float, float]:
+        """Return the fraction of an exchange that is sent during compute, and the seconds that are available for it."""
+        return 0.0, 0.0
+
+    def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
+        """Return the number of workers that divide one optimizer step among them."""
+        return 1
+
+    def step_time(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
+    ) -> StepPlan | None:
+        """Predict the duration of a step, or return None if the preflight has not timed the task.
+
+        The default suits workers that each compute with the full model. It serves only to suggest fewer workers, so it
+        is deliberately optimistic. It assumes that there are no stragglers, compression takes no time, an unmeasured
+        network is as fast as loopback, and communication overlaps with compute.
+
+        ``tried_s`` is the step time measured in a trial run, or 0 if there was no trial.
+        """
+        measured = facts.step_cost
+        if measured is None:
+            return None
+        pattern: Any = self.pattern  # importing Pattern would be a cycle
+        workers = config.workers
+        shards = self.optimizer_shards(facts, workers, transport)
+        exchange_s = EXCHANGE_S
+        if not pattern.capabilities.workers_run_optimizer:  # servers step for all workers, and handle each exchange too
+            shards = workers
+            exchange_s *= 2
+
+        # One worker's compute.
+        step_s = LOOP_S + pattern.workload.accumulation_steps * measured.fixed_s
+        step_s += measured.example_s * config.batch / workers
+        step_s += measured.optimizer_s / shards
+
+        if workers > 1:
+            # Exchanges take CPU time too, and the workers on a host share its cores evenly.
+            links = self.traffic(facts, config, bytes_for, transport)
+            nbytes = sum(link.bytes_per_step for link in links)
+            exchanges = self.exchanges_per_step(facts, config)
+            step_s += exchanges * exchange_s + nbytes / ADD_BYTES_PER_S
+            step_s *= max(1.0, (facts.per_host or workers) / facts.cores)
+
+            # Compute hides the network's transfer time, but not its latency.
+            if transport not in SAME_MEMORY:
+                speed = facts.speed or UNMEASURED
+                step_s = max(step_s, nbytes / speed.bytes_per_s)
+                step_s += exchanges * speed.latency_s
+        return StepPlan(seconds={"step": step_s}, link="", tried_s=tried_s)
+
+
+class Workload(Aspect[P_co]):
+    """Describes how a pattern divides examples among workers, and how many updates a run makes."""
+
+    def num_local_batches(self, workers: int) -> int:
+        """Return the number of local batches in a global batch. Workers that split one model share a local batch."""
+        return workers
+
+    def local_batch_of(self, rank: int, workers: int) -> int:
+        return rank
+
+    @property
+    def accumulation_steps(self) -> int:
+        """The ``accumulate`` option of the pattern, or of the one nested in it."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return getattr(inner, "accumulate", 1)
+
+    @property
+    def accumulates(self) -> bool:
+        return self.accumulation_steps > 1
+
+    @property
+    def uses_autocast(self) -> bool:
+        """Whether the pattern, or the one nested in it, runs forward passes under bfloat16 autocast."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return getattr(inner, "autocast", "none") == "bf16"
+
+    @property
+    def block_options(self) -> list[str]:
+        """The ``BLOCK_OPTIONS`` that are turned on in the pattern, or in the one nested in it."""
+        inner = getattr(self.pattern, "within", self.pattern)
+        return [name for name in BLOCK_OPTIONS if getattr(inner, name, False)]
+
+    def planned_microbatches(self, param_bytes: int, config: Config) -> int:
+        """Return the number of micro-batches per local batch, or 1 if it depends on the preflight's measurements."""
+        return self.accumulation_steps
+
+    def has_microbatches(self, facts: Facts) -> bool:
+        """Return True if a worker calls the task's loss several times per step."""
+        return self.accumulates
+
+    def splits_batches(self, workers: int) -> bool:
+        """Return True if the loss of a global batch is computed in parts, by several workers or in micro-batches."""
+        return self.num_local_batches(workers) > 1 or self.accumulates
+
+    @property
+    def num_clients(self) -> int | None:
+        """The number of federated clients, or None if the pattern is not federated.
+
+        A value of 0 means that the task defines the clients.
+        """
+        return None
+
+    @property
+    def fixed_updates(self) -> int | None:
+        """The number of updates, if the pattern's options set it instead of ``--steps`` or ``--epochs``, or None."""
+        return None
+
+    @property
+    def has_private_data(self) -> bool:
+        """Whether nothing may be computed from the training examples, except by training on them."""
+        return False
+
+    @property
+    def has_remote_data(self) -> bool:
+        """Whether the run's own processes have no data. The pattern's preflight must define ``facts_without_data``."""
+        return False
+
+    def default_length(self, of_task: Mapping[str, float | None]) -> Mapping[str, float | None]:
+        """Return the "steps" or "epochs" of a run for which the user sets neither, given the task's default."""
+        return of_task
+
+    def examples_per_update(self, facts: Facts, config: Config) -> float:
+        return config.batch
+
+    def total_updates(self, facts: Facts, config: Config) -> int:
+        """Return the number of updates in the run.
+
+        Unless ``fixed_updates`` is set, the number is chosen so that the run sees about as many examples as ``--steps``
+        or ``--epochs`` requests.
+        """
+        if self.fixed_updates is not None:
+            return self.fixed_updates
+        batches = config.total_steps(facts.train_examples)
+        return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
+
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
+        """Return the number of epochs that ``updates`` updates make over a training set of size ``examples``."""
+        batches = updates * self.examples_per_update(facts, config) / config.batch
+        return batches / config.steps_per_epoch(examples)
+
+
+class Recovery(Aspect[P_co]):
+    """Describes when a pattern can checkpoint, what extra state it saves, and which faults it tolerates."""
+
+    #: Whether its processes can agree on a snapshot (``SafePoint.snapshot``). Otherwise it saves at fixed steps.
+    takes_snapshots = False
+    #: Whether a non-finite step can be skipped. All workers must share one ``GradientAllReduce``.
+    skips_bad_steps = False
+    #: The faults of `weft chaos` that the launcher never sees.
+    absorbed_faults: tuple[str, ...] = ()
+
+    @property
+    def replays_bad_steps(self) -> bool:
+        return self.skips_bad_steps
+
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether the seed determines the result at a given world size, regardless of timing and failures."""
+        return True
+
+    def sync_period(self, facts: Facts, config: Config) -> int:
+        """Return how often the workers synchronize, in steps.
+
+        A checkpoint that is saved at one of these steps needs no extra communication.
+        """
+        return 1
+
+    def pause_period(self, facts: Facts, config: Config) -> int:
+        """Return the interval in steps at which the run can pause and save without changing its result.
+
+        Return 0 if there is no such interval.
+        """
+        return 1
+
+    def longest_save_interval(self, total_steps: int) -> int:
+        """Return the most steps that a restart may repeat by default."""
+        return total_steps
+
+    def prepare_folder(self, folder: Path, facts: Facts, config: Config, saved: object) -> None:
+        """Create or check the pattern's own files in the run folder, before any worker starts.
+
+        ``saved`` is the pattern that the run had before it was resumed, or None for a new run.
+        """
+
+    @property
+    def local_tensors(self) -> int:
+        """The most model-sized tensors that each of several writers saves besides its optimizer's state."""
+        return 1
+
+    def writer_for(self, rank: int) -> int:
+        """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""
+        return 0
+
+    def saved_copies(self, workers: int) -> int:
+        """Return the number of full optimizer states for which a checkpoint needs room."""
+        return len({self.writer_for(rank) for rank in range(workers)})
+
+    def extra_state(self, workers: int) -> list[ExtraState]:
+        """Describe the pattern-specific state in a checkpoint.
+
+        This state may not load unchanged when the run is resumed with a different pattern or number of workers.
+        """
+        return []
+
+    @property
+    def why_model_incomplete(self) -> str:
+        """The reason why this pattern's checkpoints do not contain a complete model, or "" if they do."""
+        return ""
+
+    def elastic_options(self, workers: int) -> dict[str, Any]:
+        """Return the pattern options to use for an elastic run that may grow to ``workers`` workers."""
+        return {}
+
+    def byzantine_tolerance(self, config: Config) -> int | None:
+        """Return how many Byzantine workers or clients the aggregation rule tolerates, or None if that is unknown."""
+        return None
+
+
+class OptionResolver(Aspect[P_co]):
+    """Chooses the pattern options that depend on the task, and tells the preflight what to measure for them."""
+
+    def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
+        """Return values for options that the user left unset, and an explanation for the plan."""
+        return {}, ""
+
+    def resolved(self, facts: Facts, config: Config) -> P_co:
+        """Return the pattern with its "auto" options decided. Every process of a run must get the same result."""
+        return self.pattern
+
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        """Return an explanation of each resolved option, for display in the plan.
+
+        Raise Incompatible if ``transport`` does not support a requested value.
+        """
+        return {}
+
+    def warnings(self, facts: Facts, config: Config) -> list[str]:
+        """Return warnings about valid options that are unlikely to do what the user wants."""
+        return []
+
+    def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
+        """Return options that suit a run of this length better than the defaults."""
+        return {}
+
+    @property
+    def needs_speed(self) -> bool:
+        """Whether the link and a step have to be timed for ``options_for_speed``."""
+        return False
+
+    def options_for_speed(self, facts: Facts, config: Config) -> tuple[dict[str, Any], str]:
+        """Return options that suit ``facts.speed`` and ``facts.step_s``, and the reason. The run records them."""
+        return {}, ""
+
+    @property
+    def needs_lr_drop(self) -> bool:
+        """Whether the preflight has to find the step at which the learning rate drops."""
+        return False
+
+    @property
+    def needs_momentum(self) -> bool:
+        """Whether workers need to apply the optimizer's momentum themselves, before compression or aggregation."""
+        return False
+
+    @property
+    def clips_gradients(self) -> bool:
+        return False
+
+
+class Placement(Aspect[P_co]):
+    """Chooses the pipeline schedule and stage boundaries. The choice is made once and stored with the run."""
+
+    def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
+        """Return the pairs of workers whose link speed must be measured to choose the pipeline, by channel name."""
+        return {}
+
+    def key(self, facts: Facts, workers: int) -> str:
+        """Return a cache key for the pipeline choice, or "" if the pattern has no pipeline to configure.
+
+        A resumed run reuses its stored schedule and stage boundaries if the key is unchanged.
+        """
+        return ""
+
+    def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
+        """Choose the pipeline schedule and stage boundaries, and return ``facts`` with that choice added.
+
+        If ``kept`` holds an earlier choice, reuse it. Otherwise pick the candidate that is predicted to be fastest.
+        """
+        return facts
+
+    @property
+    def trial_mode(self) -> Trials:
+        """When to benchmark the candidate pipelines before training: "auto", "always" or "never"."""
+        return "never"
+
+    def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:
+        """Return the pipeline choices to benchmark before the run, starting with the one predicted to be fastest."""
+        return []
+
+    def describe(self, contender: PipelineChoice) -> str:
+        return contender.schedule

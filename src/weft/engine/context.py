@@ -1,0 +1,174 @@
+"""The interface between a pattern's training code and the process that runs it.
+
+A role's entry function receives a ``Context`` and yields a ``SafePoint`` after each update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
+from weft.resilience.scoreboard import Scoreboard, Scores
+
+if TYPE_CHECKING:
+    import torch
+
+    from weft.comm.endpoint import Endpoint
+    from weft.comm.link import Link
+    from weft.comm.regroup import PeerGroup
+    from weft.comm.trace_spans import Spans
+    from weft.config import Config
+    from weft.data.load_balancing import Rebalancing
+    from weft.engine.update import Update
+    from weft.task import Task
+
+
+@dataclass(frozen=True)
+class ElasticContext:
+    """The part of a ``Context`` for patterns in which processes may join or leave, such as ``ps`` and ``gossip``."""
+
+    #: For messages to single processes. ``Context.link`` is then a ``SoloLink``, unless the pattern has peer
+    #: collectives.
+    endpoint: Endpoint | None = None
+    #: Creates the link of a group of peers that continue together.
+    form_link: Callable[[PeerGroup], Link] | None = None
+    is_joiner: bool = False  # started by `weft join`, and may leave on request
+    is_late: bool = False  # a joiner or a replacement, so the others may have trained already
+    #: Stores bytes for the process that replaces this one if it is killed.
+    remember: Callable[[bytes], None] = lambda data: None
+    remembered: bytes | None = None  # what the predecessor stored, or None without one
+
+
+@dataclass
+class Context:
+    """Everything that a role's entry function needs to train, such as the task, the settings and the links.
+
+    Roles read their rank, world size and seed from here, never from environment variables.
+    """
+
+    task: Task
+    pattern: Pattern
+    config: Config
+    facts: Facts
+    rank: int
+    world: int
+    total_steps: int
+    device: torch.device
+    link: Link  # connects all workers
+    stop_requested: Callable[[], bool]
+    groups: Mapping[str, Link] = field(default_factory=dict)  # links of this process's subgroups, by name
+    run_dir: str = ""
+    save_every: int = 0  # 0 saves only at the end
+    snapshot_due: Callable[[], bool] = lambda: False  # whether this process asks for an adaptive save
+    pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
+    emit: Callable[..., None] = lambda kind, **values: None  # emits an event
+    elastic: ElasticContext = ElasticContext()
+    resume: Resume | None = None
+    initial_weights: Mapping[str, Any] | None = None  # the state dict of --init-from, whose tensors are still on disk
+    scoreboard: Scoreboard = field(default_factory=Scoreboard)
+    data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
+    spans: Spans | None = None  # set if the run is traced
+    # Called as watch(replica, exchange, update) with each step's reduced gradients, before they are applied.
+    watch: Callable[[Any, Any, Update], None] | None = None
+
+    def report_quorum(self, present: int) -> None:
+        """Report the number of workers in an elastic run, and warn if training has to wait for more."""
+        needed = self.config.min_workers
+        if self.config.max_workers:
+            self.emit("quorum", present=present, needed=needed)
+        if present < needed:
+            self.emit(
+                "warning",
+                text=(f"Only {present} of the required {needed} workers are present. Waiting for others to join."),
+            )
+
+
+@dataclass
+class Resume:
+    """The contents of the checkpoint from which a role resumes."""
+
+    step: int
+    world: int
+    parts: Mapping[str, Mapping[str, Any]]  # by name; rank 0 writes the state common to all workers
+    meta: Mapping[str, Any]
+    changed: frozenset[str] = frozenset()  # the hyperparameters that the user has changed since this checkpoint
+
+
+@dataclass(slots=True)
+class StepReport:
+    """Measurements of one update on this process. Times are in seconds.
+
+    Attributes:
+        losses: The loss summed over each local batch, for the ranks whose gradients were averaged together.
+        weights: The ``Task.num_examples`` count of each of those local batches.
+        examples: The total number of examples that all ranks sampled in this step.
+    """
+
+    losses: list[float] = field(default_factory=list)
+    weights: list[float] = field(default_factory=list)
+    examples: int = 0
+    data_s: float = 0.0
+    compute_s: float = 0.0
+    exchange_s: float = 0.0
+    wait_s: float = 0.0
+    skew_s: float = 0.0  # the part of wait_s spent waiting for the slowest rank to compute
+    hidden_s: float = 0.0  # additional exchange time that overlapped with backward
+    bytes_sent: int = 0  # since the last report
+    bytes_between: int = 0  # the part of bytes_sent used by an evaluation or a checkpoint before the step
+    sent: dict[str, int] = field(default_factory=dict)  # bytes_sent by group, for a process in several groups
+    messages: int = 0
+    balance: Rebalancing | None = None  # set when the local batch sizes change
+    memory: tuple[int, int] | None = None  # (peak bytes in the first steps, bytes held between steps)
+    staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
+    learning_rates: list[float] = field(default_factory=list)  # by parameter group; empty if unknown
+
+    def record_rates(self, *optimizers: torch.optim.Optimizer) -> None:
+        """Record the step's learning rates, unless that is already done. Call this before the scheduler steps."""
+        if self.learning_rates:
+            return
+        try:
+            rates = [group["lr"] for optimizer in optimizers for group in optimizer.param_groups]
+            if all(getattr(rate, "is_cpu", True) for rate in rates):  # reading a GPU's tensor would wait for the GPU
+                self.learning_rates = list(map(float, rates))
+        except (KeyError, TypeError, ValueError, RuntimeError):
+            pass  # the optimizer has no scalar rate, like Adafactor with lr=None
+
+
+class LeadershipLost(Exception):
+    """Raised when a process loses leadership while it evaluates or saves. The new leader takes over that work."""
+
+
+@dataclass(slots=True)
+class SafePoint:
+    """A point between updates where the role's state is consistent, so the run can be saved, evaluated or stopped.
+
+    Attributes:
+        version: The number of updates applied so far.
+        stop: Whether all processes agreed to stop.
+        parts: Returns the checkpoint parts that this process writes, by name. The call may be a collective.
+        joint: Whether ranks other than 0 also write parts.
+        scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
+        is_follower: Whether this process only reports its progress, and leaves evaluating, saving and stopping to the
+            leader.
+        leads: Whether this process is the leader, or None if the leader never changes.
+        link: The link between the processes that evaluate and save together, if that group can change. If the link
+            breaks, the role continues with a new one.
+    """
+
+    version: int
+    stop: bool
+    ended: bool
+    report: StepReport
+    parts: Callable[[], dict[str, Any]]
+    joint: bool
+    meta: Callable[[], dict[str, Any]]
+    evaluate: Callable[[], dict[str, float]]
+    scored: Callable[[Scores], None] = lambda scores: None
+    is_follower: bool = False
+    leads: bool | None = None
+    link: Link | None = None
+    snapshot: bool = False  # all processes agreed to take an adaptive save
+    why_ended: str = ""  # why the role ended before the last step, if it did

@@ -1,0 +1,91 @@
+"""Detects batch statistics that a task keeps in plain attributes. Unlike buffers, these are not synchronized."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from weft.engine.preflight.loss import LoadBatch, preserve_model_state, spread_indices
+from weft.engine.training.attributes.attribute_state import Location, abbreviate_names
+from weft.engine.training.attributes.object_parts import set_child
+from weft.engine.training.precision import full_precision
+from weft.engine.training.rng_state import seed_everything
+from weft.task import Task
+
+PROBE_EXAMPLES = 8  # examples in each of two batches
+MAX_ATTRIBUTES = 20
+
+
+@full_precision()
+def batch_state_warning(
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, changed: Sequence[Location], microbatch: int
+) -> str:
+    """Return a warning if the task carries batch statistics between steps in a plain attribute, or "" if not.
+
+    ``changed`` lists the plain attributes that a training step writes to.
+    """
+    if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
+        return ""
+    chosen = spread_indices(examples, min(examples, 2 * max(2, min(microbatch, PROBE_EXAMPLES))))
+    try:
+        first, second = map(batch, np.array_split(chosen, 2))
+        found = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
+    except Exception:  # the task need not accept batches that the run never produces
+        return ""
+    if not found:
+        return ""
+    return (
+        f"{type(task).__name__} stores batch statistics in {abbreviate_names(found)}, a plain attribute. Each worker "
+        "computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
+        "(register_buffer), so that it is synchronized and saved."
+    )
+
+
+def batch_dependent_attributes(
+    task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Location]
+) -> list[str]:
+    def after(batch: Any, values: Sequence[Any]) -> list[Any]:
+        """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
+        for place, value in zip(changed, values, strict=True):
+            set_child(place.holder, place.key, copied(value))
+        with preserve_model_state(model):
+            seed_everything(0)
+            loss = task.loss(model, batch)
+        return [loss.detach(), *(copied(place.value) for place in changed)]
+
+    with preserve_attributes(changed) as begun:
+        usual, other = after(first, begun), after(second, begun)
+        found = []
+        for k, place in enumerate(changed):
+            if isinstance(begun[k], Tensor | float) and not is_near(usual[k + 1], other[k + 1]):
+                moved = after(first, [*begun[:k], begun[k] + 1, *begun[k + 1 :]])
+                if not all(map(is_near, usual, moved)):
+                    found.append(place.path)
+        return found
+
+
+@contextmanager
+def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
+    """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
+    values = [copied(place.value) for place in places]
+    try:
+        yield values
+    finally:
+        for place, value in zip(places, values, strict=True):
+            set_child(place.holder, place.key, value)
+
+
+def copied(value: Any) -> Any:
+    return value.detach().clone() if isinstance(value, Tensor) else value
+
+
+def is_near(one: Any, other: Any) -> bool:
+    if isinstance(one, Tensor | float) and isinstance(other, Tensor | float):
+        one, other = torch.as_tensor(one).double(), torch.as_tensor(other).double()
+        return one.shape == other.shape and torch.allclose(one, other, rtol=1e-5, equal_nan=True)
+    return type(one) is type(other)

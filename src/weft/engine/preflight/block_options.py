@@ -1,0 +1,69 @@
+"""Checks and measurements for the options ``recompute`` and ``compile``. The preflight itself compiles nothing."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+from torch.utils.checkpoint import checkpoint
+
+from weft.engine.training.activation_memory import SavedBytes
+from weft.engine.training.block_forward import BlockForward, wrap_blocks
+from weft.engine.training.blocks import find_blocks
+from weft.errors import Incompatible
+from weft.internals.versions import is_older
+from weft.task import Task
+
+
+def prepare_blocks(task: Task, model: nn.Module, options: list[str], device: torch.device) -> None:
+    """Raise Incompatible if the workers cannot apply ``options`` on ``device``, and apply ``recompute`` here."""
+    if not find_blocks(task, model, disjoint=False):
+        raise Incompatible(
+            f"{options[0]}=true applies to each block, but {type(task).__name__}'s model has none. Define "
+            "blocks(model) on the task, or remove the option."
+        )
+    backend = "inductor" if is_older("torch", "2.13") else torch.compiler.get_default_backend()
+    if "compile" in options and device.type == "cpu" and backend == "inductor":
+        from torch._inductor.cpp_builder import get_cpp_compiler  # slow to import
+
+        try:
+            get_cpp_compiler()
+        except RuntimeError as error:
+            raise Incompatible(
+                "compile=true needs a C++ compiler on CPUs, but none was found. Install g++, set CXX to another "
+                "compiler, or remove the option."
+            ) from error
+    if "recompute" in options:
+        wrap_blocks(task, model, ["recompute"])
+
+
+def recomputed_bytes(task: Task, model: nn.Module, batch: Any) -> int:
+    """Return the bytes of activations in the largest block. Raise Incompatible if a block is not repeatable."""
+    sizes = [0]
+
+    def measure(forward: BlockForward, run: Any, *tensors: Tensor) -> Any:
+        with torch.random.fork_rng({each.device for each in tensors if each.is_cuda}):
+            output = checkpoint(run, *tensors, use_reentrant=False)
+        saved = SavedBytes(model)
+        kept: list[Tensor] = []  # if the graph held the activations, reference cycles would keep them alive
+        with torch.autograd.graph.saved_tensors_hooks(kept.append, saved.unpack_hook):
+            repeated = run()
+        while kept:
+            saved.pack_hook(kept.pop())
+        sizes.append(saved.total)
+        for a, b in zip(tree_leaves(output), tree_leaves(repeated), strict=True):
+            # The tolerance allows for nondeterministic kernels.
+            if isinstance(a, Tensor) and a.requires_grad and (a - b).norm() > 1e-2 * a.norm():
+                raise Incompatible(
+                    f"recompute=true would give wrong gradients, because a {type(forward.block).__name__} block "
+                    "returns another result when it runs again. Sample random numbers from torch's default generator "
+                    "and keep state in buffers, or remove the option."
+                )
+        return output
+
+    with patch.object(BlockForward, "checkpoint", measure):
+        task.loss(model, batch)
+    return max(sizes)

@@ -1,0 +1,114 @@
+"""Checks whether splitting a batch across workers or into micro-batches changes the values of a model's buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from weft.data.partition import Indices
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.loss import MAX_PROBE, LoadBatch, half_size, preserve_model_state, spread_indices
+from weft.engine.training.attributes.attribute_state import abbreviate_names
+from weft.engine.training.precision import full_precision
+from weft.engine.training.rng_state import seed_everything
+from weft.task import Task
+
+HALF = 8  # examples
+TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
+
+
+@full_precision()
+def buffer_averaging_warning(
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
+) -> str:
+    """Return a warning if averaging a buffer across workers would not match single-process training, or "" otherwise.
+
+    The check compares the buffer after a full batch with its mean over the two halves of that batch (the maximum, for
+    integers). A running sum or a queue fails this check. BatchNorm buffers are skipped, because the plan already
+    mentions them.
+    """
+    if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
+        return ""
+    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
+    after = partial(buffers_after, task, model, batch, names)
+    try:
+        whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
+        reseeded = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
+        known = [name for name in names if torch.equal(whole[name], reseeded[name])]
+        found = [name for name in known if not matches_reduction(whole[name], one[name], other[name])]
+    except Exception:  # the task need not accept batches that the run never produces
+        return ""
+    if not found:
+        return ""
+    return (
+        f"Training writes to buffer {describe_buffers(model, found)} of {type(task).__name__}'s model. Workers "
+        "average their copies (or take the maximum of integers), which differs from a single process here. Averaging "
+        "suits a running mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
+    )
+
+
+@full_precision()
+def microbatch_buffer_warning(
+    task: Task, model: nn.Module, batch: LoadBatch, examples: int, running: Collection[str], microbatch: int = MAX_PROBE
+) -> str:
+    """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
+
+    This affects buffers that are updated on every forward pass, such as counters and the vectors of ``spectral_norm``.
+    """
+    if examples < 2 or not (names := without_batch_norm(model, running)):
+        return ""
+    chosen = spread_indices(examples, 2 * half_size(microbatch, HALF))
+    after = partial(buffers_after, task, model, batch, names)
+    try:
+        whole, sequential = after(chosen), after(*np.split(chosen, 2))
+        found = [name for name in names if not matches_reduction(whole[name], sequential[name], sequential[name])]
+    except Exception:  # the task need not accept batches of this size
+        return ""
+    if not found:
+        return ""
+    return (
+        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, found)} in each forward pass, "
+        "which here means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
+    )
+
+
+def describe_buffers(model: nn.Module, names: Collection[str]) -> str:
+    return abbreviate_names([repr(name) for name in sorted(Abridgement.of(model).extend(names))])
+
+
+def without_batch_norm(model: nn.Module, running: Collection[str]) -> list[str]:
+    normal = {
+        f"{at}.{name}" if at else name
+        for at, module in model.named_modules()
+        if isinstance(module, nn.modules.batchnorm._NormBase)
+        for name, _ in module.named_buffers(recurse=False)
+    }
+    return sorted({*running} - normal)
+
+
+def buffers_after(
+    task: Task,
+    model: nn.Module,
+    batch: LoadBatch,
+    names: Collection[str],
+    *parts: Indices,
+    seed: int = 0,
+) -> dict[str, Tensor]:
+    with preserve_model_state(model):
+        seed_everything(seed)
+        for indices in parts:
+            task.loss(model, batch(indices))
+        return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
+
+
+def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
+    if not whole.is_floating_point():
+        return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
+    whole, one, other = whole.double(), one.double(), other.double()
+    gap = float((one - other).abs().max()) if one.numel() else 0.0
+    rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
+    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

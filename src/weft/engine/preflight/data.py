@@ -1,0 +1,224 @@
+"""Loading and validation of a task's datasets in the preflight."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+
+from torch.utils.data import IterableDataset
+
+from weft.config import Config
+from weft.data.partition import DIVIDED, Indices
+from weft.data.partition import parse as parse_partitioner
+from weft.data.shard_sampler import ShardSampler
+from weft.data.shards import MB, Index, Shards, scanned_schemas
+from weft.data.train_test_overlap import count_leaked
+from weft.engine.facts import LoadingFacts
+from weft.engine.pattern import Pattern
+from weft.engine.training.attributes.attribute_state import has_state_dict
+from weft.engine.training.batches import BatchLoader, check_map_style, groups_of
+from weft.engine.training.client_data import clients_of, small_clients_warning, validation_indices
+from weft.engine.training.data_feed import as_indexable, read_validation_stream
+from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.training.loading.streams import count_shards, length_of, name_of, stream_of
+from weft.errors import ConfigError, DataError, Incompatible, TaskError
+from weft.task import Task
+
+INFERRED_TYPES = (
+    "A table's types are inferred from its records, so one record can change how the others are read. Differential "
+    "privacy does not cover that. Declare the columns with Shards(..., schema=weft.data.Schema(...))."
+)
+
+
+class Data(NamedTuple):
+    train: Any
+    test: Any
+    num_train: int | None
+    num_test: int
+    first: list[Any] | None  # for a stream, the examples of the first global batch
+    indexes: dict[str, Index]
+    notes: list[str]
+    owned: list[int]
+    clients: list[int]
+    evaluated_clients: int
+    warnings: list[str] = []
+
+
+def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, Index], is_spread: bool) -> Data:
+    name = type(task).__name__
+    with scanned_schemas() as read:
+        pair = task.data()
+    if not (isinstance(pair, tuple | list) and len(pair) == 2):
+        raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
+    train, test = pair
+    shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
+    warnings: list[str] = []  # the readers add to it during the trial step
+    warn = warnings.append
+    with scanned_schemas() as returned:
+        indexes = {  # the copies of a file on several hosts have different modification times
+            key: one.same(known[key], warn) if key in known else one.scan(warn, checksums=is_spread)
+            for key, one in shards.items()
+        }
+    if pattern.workload.has_private_data and None in (*read, *returned):
+        warn(INFERRED_TYPES)
+    train, test = as_indexable(train, indexes.get("training"), warn), as_indexable(test, indexes.get("held-out"), warn)
+    first: list[Any] | None = None
+    if isinstance(train, IterableDataset):
+        num_train, first = check_stream(train, task, config)
+    else:
+        num_train = check_map_style(train, "training", task)
+    test = read_validation_stream(test, config.seed)
+    num_test = check_map_style(test, "validation", task)
+    at_least = num_train if num_train is not None else len(first or ())
+    if at_least < config.workers:
+        raise DataError(
+            f"The training set has fewer examples ({at_least}) than there are workers ({config.workers}). Use at most "
+            f"--workers {at_least}, or add examples."
+        )
+    if at_least < config.batch:
+        raise ConfigError(
+            f"Batch size {config.batch} is larger than the training set of {at_least} examples. Use at most --batch "
+            f"{at_least}."
+        )
+    partitioner = parse_partitioner(config.partition)
+    streams = "a Shards dataset" if "training" in indexes else "a stream" if first is not None else ""
+    if "training" in indexes and pattern.workload.num_clients is not None:
+        train = train.for_random_access()
+        streams = ""
+    is_divided = first is not None and config.partition == DIVIDED
+    if is_divided:
+        check_divisible(train, config, pattern)
+    elif streams and str(partitioner) != "shuffle":
+        raise Incompatible(
+            f"Partition {config.partition!r} assigns individual examples to workers, but the training set of {name} "
+            f"is {streams}, which is read sequentially. Remove --partition. To keep related examples together, write "
+            "each group to its own file."
+        )
+    if config.balance == "auto" and "training" in indexes:
+        raise Incompatible(
+            "--balance auto gives faster workers more of each batch, but each worker reads only its own shards of "
+            f"{name}'s training set. Remove --balance."
+        )
+    owned: list[int] = []
+    clients: list[int] = []
+    judged = 0
+    if pattern.workload.num_clients is not None:
+        if streams:
+            raise Incompatible(
+                f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
+                f"{streams}. Use a dataset with len() and [i]."
+            )
+        clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
+    elif "training" in indexes:
+        owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
+    elif partitioner.fixed and not is_divided:
+        partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
+    notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
+    if again := count_leaked(train, test):
+        count = "Some" if pattern.workload.has_private_data else again
+        notes.append(
+            f"{count} of {num_test} validation examples are also in the training set, so the metrics partly measure "
+            f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
+        )
+    return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged, warnings)
+
+
+def count_clients(
+    train: Any, test: Any, task: Task, config: Config, number: int, least: int = 1
+) -> tuple[list[int], int]:
+    """Return the training set size of each client, and the number of clients that have validation data.
+
+    Clients with fewer than ``least`` training examples are excluded.
+    """
+    dealt = clients_of(train, task, config, number, least)
+    judged = sum(len(own) > 0 for own in validation_indices(train, test, task, config, number, dealt))
+    return [len(own) for own in dealt], judged
+
+
+def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
+    """Return a function that builds a training batch from example indices, and the number of available examples.
+
+    The preflight's checks use it to create their test batches.
+    """
+    if data.first is not None:
+        first = data.first
+        return lambda indices: batches.of([first[k] for k in indices]), len(first)
+    return batches, min(data.num_train or 0, SHARD_PROBE_EXAMPLES) if data.indexes else data.num_train or 0
+
+
+SHARD_PROBE_EXAMPLES = 64  # adjacent examples share a block of a file, so only that block has to be read
+
+
+def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
+    """Exclude the clients that have fewer than ``least`` examples, and add a warning about them."""
+    assert pattern.workload.num_clients is not None
+    if not (warning := small_clients_warning(data.train, task, config, pattern.workload.num_clients, least)):
+        return data
+    if pattern.workload.has_private_data:  # do not name them
+        warning = "Clients with a single example are excluded, because BatchNorm cannot normalize it. Use GroupNorm."
+    clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
+    return data._replace(clients=clients, evaluated_clients=judged, warnings=[*data.warnings, warning])
+
+
+def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:
+    """Validate a stream. Return its length, or None if it has none, and the examples of its first global batch."""
+    who, length = f"{type(task).__name__}.data: the training stream {name_of(dataset)}", length_of(dataset)
+    if length is None and config.steps is None:
+        raise ConfigError(
+            f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give the "
+            "stream a __len__ that returns the number of examples per epoch."
+        )
+    first = list(islice(stream_of(dataset, 0, None, config.seed), config.batch))
+    if not first:
+        raise DataError(f"{who} yields no examples. Check what its __iter__ reads.")
+    if length is not None and len(first) < min(length, config.batch):
+        raise DataError(
+            f"{who} ended after {len(first)} example{'s' * (len(first) != 1)}, but its __len__ is {length}. Make "
+            "__len__ match the number of examples. If the stream shards itself by worker, remove that sharding: Weft "
+            "splits the examples, so every worker must see all of them."
+        )
+    return length, first
+
+
+def describe_shards(which: str, shards: Shards, index: Index) -> str:
+    name = "Training" if which == "training" else "Validation"
+    return (
+        f"{name} set: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
+        f"reads, and buffers and shuffles up to {shards.buffer_bytes / MB:.3g} MB at a time."
+    )
+
+
+def check_divisible(stream: Any, config: Config, pattern: Pattern) -> None:
+    name = name_of(stream)
+    shards = count_shards(stream)
+    readers = pattern.workload.num_local_batches(config.workers)
+    if shards < readers:
+        raise DataError(
+            f"--partition {DIVIDED} needs a shard for each of {readers} workers, but {name} has {shards}. Use more "
+            "files or fewer workers. A stream must be a WebDataset with a list of files, or have num_shards and "
+            "shard(num_shards, index)."
+        )
+    if config.steps is None:
+        raise ConfigError(
+            f"With --partition {DIVIDED}, the number of steps in an epoch is not known in advance. Use --steps."
+        )
+    steps = {type(each.value).__name__ for each in DatasetState(train=stream).references().values()}
+    if steps & {"SkipExamplesIterable", "TakeExamplesIterable"}:
+        raise Incompatible(
+            f"--partition {DIVIDED} does not support skip() and take(), which would select other examples when they "
+            "are applied to each shard. Select files, or use filter()."
+        )
+
+
+def describe_stream(stream: Any, config: Config, loading: LoadingFacts) -> str:
+    is_divided = config.partition == DIVIDED
+    read = "that every worker reads in full, keeping its part of each batch"
+    if is_divided:
+        read = f"of {count_shards(stream)} shards, which are divided among the workers"
+    resumed = f"A resumed run replays {'the open shards' if is_divided else 'it'} up to the saved position"
+    if loading.replays_stream:
+        resumed += ", because its state_dict is not exact, as with a shuffle buffer"
+    elif has_state_dict(stream):
+        resumed = "Its state_dict is saved"
+    return f"Training set: a stream {read}. {resumed}."

@@ -1,0 +1,160 @@
+"""Probes that find out whether a task's batches can be loaded in other processes, and how its data resumes."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, get_args
+
+import numpy as np
+
+from weft.config import Config
+from weft.data.partition import DIVIDED, Indices
+from weft.data.seeding import key_int
+from weft.engine.facts import LoadingFacts, Seeding
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.data import Data
+from weft.engine.preflight.data_samples import sample_of
+from weft.engine.training.attributes.attribute_state import abbreviate_names, has_state_dict
+from weft.engine.training.batches import BatchCollator
+from weft.engine.training.loading.dataset_state import DatasetState
+from weft.engine.training.loading.streams import Cursor, StreamReader, name_of
+from weft.engine.training.rng_state import cpu_rng_state, preserve_cpu_rng, seed_cpu, seed_everything
+from weft.errors import CheckpointError, DataError
+from weft.internals.training import LOADERS
+from weft.internals.versions import installed_version
+from weft.resilience.checkpoint.state import encode
+from weft.task import Task
+from weft.utils.run_origin import Sample
+from weft.utils.tracebacks import one_line
+
+PROBE_EXAMPLES = 4
+STREAM_CHUNKS = 4
+
+
+@preserve_cpu_rng()
+def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config) -> LoadingFacts:
+    if pattern.workload.num_clients is not None:
+        return LoadingFacts()
+    try:
+        found = probe_batches(task, data, config, can_save=pattern.capabilities.workers_run_optimizer)
+    except Exception as error:  # the task need not accept batches that the run never produces
+        found = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
+    if data.first is not None:
+        found |= probe_stream(task, name_of(data.train), config)
+    if LOADERS.missing:
+        found["why_in_worker"] = f"torch {installed_version('torch')} does not have {LOADERS.missing[0]}"
+    return LoadingFacts(**found)
+
+
+def probe_batches(task: Task, data: Data, config: Config, can_save: bool) -> dict[str, Any]:
+    """Load the same batches repeatedly with the same seed, to find state and random numbers."""
+    sets = [data.train, data.test] if data.first is None else [data.test]
+    collators = [BatchCollator(dataset, task) for dataset in sets]
+    trials = [(each, np.arange(min(PROBE_EXAMPLES, config.batch, len(each.dataset)))) for each in collators]
+
+    def load() -> Sample:
+        seed_cpu(0)
+        return sample_of([collator.load(indices) for collator, indices in trials])
+
+    # Find the state of the datasets. The first batch may open files or fill caches.
+    load()
+    state = DatasetState.of(task, data.train, data.test)
+    state.remember()
+    expected = load()
+    counters = state.changed()
+    saved = copy.deepcopy(state.state_dict(counters))
+    following = load()
+    has_state = bool(saved) or following != expected
+    found: dict[str, Any] = {}
+    if has_state:
+        owner = abbreviate_names(list(saved)) or "a place that Weft cannot find"
+        found["why_in_worker"] = f"loading keeps its own state in {owner}"
+        found["saves_state"] = can_save and bool(saved) and is_savable(saved)
+        found["counters"] = tuple(counters)
+        state.load_state_dict(saved)
+        if not found["saves_state"] or load() != following:
+            found["unsaved"] = (
+                f"Checkpoints do not hold the state that loading keeps in {owner}, so a resumed run may see other "
+                "examples. Sample with the global generator of torch, NumPy or Python instead."
+            )
+
+    # Find where the global generators are used.
+    seedings = [seeding_of(collator, indices, has_state) for collator, indices in trials]
+    found["seeding"] = min(seedings, key=get_args(Seeding).index)
+    collator, indices = trials[0]
+    if collator.whole and data.first is None:
+        build = partial(collator.load, indices)
+    else:
+        build = partial(collator.collate, data.first[:PROBE_EXAMPLES] if data.first else collator.fetch(indices))
+    found["is_batch_random"] = found["seeding"] == "batch" or is_random(build)
+    return found
+
+
+def is_random(work: Callable[[], Any]) -> bool:
+    before = cpu_rng_state()
+    work()
+    return cpu_rng_state() != before
+
+
+def seeding_of(collator: BatchCollator, indices: Indices, has_state: bool) -> Seeding:
+    # "when needed" may fetch a batch twice, which would advance a state.
+    if collator.whole or not (has_state or is_random(partial(collator.fetch, indices))):
+        return "when needed"
+    try:
+        collator.collate([collator.fetch(index[None])[0] for index in indices])
+    except Exception:  # __getitems__ works on the whole batch, for example to pad it
+        return "batch"
+    return "example"
+
+
+def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
+    """Compare the start of a stream with a second pass, with a new copy, and with a restored one."""
+
+    def read(dataset: Any, cursor: Cursor) -> tuple[list[Any], Any]:
+        """Return the fingerprints of the first chunks from ``cursor`` on, and the state after the first one."""
+        reader = StreamReader(dataset, config.seed, PROBE_EXAMPLES, lambda epoch: [cursor])
+        samples = [sample_of(reader.pull())]
+        state = copy.deepcopy(reader.state)
+        while reader.cursors and cursor.offset < STREAM_CHUNKS * PROBE_EXAMPLES:
+            samples.append(sample_of(reader.pull()))
+        return samples, state
+
+    def new_copy() -> Any:
+        seed_everything(key_int(config.seed, "data"))
+        return task.data()[0]
+
+    stream = new_copy()
+    expected, state = read(stream, Cursor())
+    found: dict[str, Any] = {}
+    if read(stream, Cursor())[0] != expected:
+        found["why_in_worker"] = f"each pass over {name} depends on the earlier ones"
+        if not has_state_dict(stream):
+            found["unsaved"] = (
+                f"{name} yields other examples in a second pass, but has no state_dict, so a resumed run may see other "
+                "examples. Shuffle with a global generator or by set_epoch(epoch) instead."
+            )
+
+    other = new_copy()
+    if read(other, Cursor())[0] != expected:
+        found["unsaved"] = (
+            f"{name} yields other examples each time that it is created, so workers and resumed runs repeat some "
+            "examples and miss others. Seed it, as in shuffle(seed=0), and sort its files."
+        )
+        if config.partition == DIVIDED:
+            raise DataError(found["unsaved"])
+    elif state is not None:  # a state_dict may omit a shuffle buffer, as that of Hugging Face does
+        found["replays_stream"] = True
+        with suppress(Exception):
+            restored = read(other, Cursor(offset=PROBE_EXAMPLES, state=state))[0]
+            found["replays_stream"] = not is_savable(state) or restored != expected[1:]
+    return found
+
+
+def is_savable(state: Any) -> bool:
+    with suppress(CheckpointError):
+        encode("state", state)
+        return True
+    return False

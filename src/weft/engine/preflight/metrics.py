@@ -1,0 +1,158 @@
+"""Checks that a task's metrics depend only on the sums that ``evaluate`` returns.
+
+They must not depend on state stored in the task, or on how the validation set is split into batches.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import nn
+
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
+from weft.engine.preflight.trial_step import snapshot, written
+from weft.engine.training.attributes.attribute_state import AttributeState, abbreviate_names
+from weft.engine.training.batches import BatchLoader
+from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
+from weft.engine.training.pictures import has_picture, picture_of
+from weft.engine.training.precision import full_precision
+from weft.engine.training.replica import EVAL_BATCH_FACTOR
+from weft.errors import Incompatible
+from weft.task import Task, goals_of
+
+TOLERANCE = 0.001  # the relative tolerance of a metric
+
+
+class EvaluationFindings(NamedTuple):
+    """The findings from a task's first evaluation."""
+
+    shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
+    with_gradients: bool  # the task computes gradients during evaluation
+    writes: str  # describes a write to a parameter, or is empty
+    goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
+    changed_attributes: list[str]  # the task's attributes that the evaluation changes
+    has_state: bool  # it changes attributes of the task or of the model
+
+
+def trial_evaluation(
+    task: Task, pattern: Pattern, model: nn.Module, params: dict[str, nn.Parameter], held_out: Any
+) -> EvaluationFindings:
+    name, before = type(task).__name__, snapshot(params)
+    attributes = AttributeState(task, model)
+    sums, with_gradients = first_evaluation(task, model, held_out)
+    changed = [path.split(".") for path in attributes.changed()]
+    keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
+    if with_gradients and pattern.capabilities.splits_model:
+        raise Incompatible(
+            f"{name}.evaluate computes gradients itself, which is not supported when the model is split across "
+            "workers. Use --pattern allreduce."
+        )
+    writes = next((f"{name}.evaluate writes to parameter {n}" for n in written(params, before)), "")
+    shapes = {metric: tuple(total.shape) for metric, (total, _) in sums.items()}
+    totals = MetricTotals(task, shapes)
+    totals.add(sums)
+    goals = goals_of(task, totals.summary())
+    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps, has_state=bool(changed))
+
+
+def check_picture(task: Task, model: nn.Module) -> None:
+    """Render the task's picture once, because the first evaluation may come only after training."""
+    if has_picture(task):
+        with preserve_model_state(model), evaluating(model):
+            picture_of(task, model)
+
+
+@full_precision()
+def metrics_warning(
+    task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings, microbatch: int
+) -> str:
+    """Return a warning about a metric that cannot be combined across workers, or ""."""
+    if set(found.goals) <= {"loss"} and not found.changed_attributes:
+        return ""
+    judged = np.arange(min(examples, MAX_PROBE, EVAL_BATCH_FACTOR * microbatch))
+    first, second, _ = parts = [batches(part) for part in (*np.array_split(judged, 2), judged)]
+    if found.changed_attributes:
+        return stateful_metric_warning(
+            task, model, first, second, found.shapes, found.with_gradients, found.changed_attributes
+        )
+    return batch_dependent_metric_warning(task, model, parts, found.shapes, found.with_gradients)
+
+
+def stateful_metric_warning(
+    task: Task,
+    model: nn.Module,
+    first: Any,
+    second: Any,
+    shapes: Mapping[str, tuple[int, ...]],
+    gradients: bool,
+    kept: Sequence[str],
+) -> str:
+    """Return a warning if a metric depends on state that ``evaluate`` stores in the task, or "".
+
+    Such a metric reflects only one worker's part of the validation set. The test evaluates the batch ``first``, then
+    evaluates ``second`` without adding it to the totals, and checks whether the summary changes. ``kept`` names the
+    attributes that ``evaluate`` modifies.
+    """
+    try:
+        with evaluating(model, gradients):
+            totals = MetricTotals(task, shapes)
+            totals.add(evaluate_batch(task, model, first))
+            alone = totals.summary()
+            evaluate_batch(task, model, second)
+            beside = totals.summary()
+    except Exception:  # the task need not support this probe
+        return ""
+    name = next((n for n in alone if not is_same(alone[n], beside.get(n, math.nan))), "")
+    if not name:
+        return ""
+    return (
+        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in "
+        f"{abbreviate_names(kept)}, so it reflects only one worker's part of the validation set. Return everything "
+        "that summarise needs from evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
+    )
+
+
+def batch_dependent_metric_warning(
+    task: Task, model: nn.Module, parts: Sequence[Any], shapes: Mapping[str, tuple[int, ...]], gradients: bool
+) -> str:
+    """Return a warning if a metric depends on how the validation set is batched, or "".
+
+    An F1 score that is averaged over batches is one example. ``parts`` holds two validation batches and their union.
+    The loss is checked separately, by ``loss_weighting_warning``.
+    """
+
+    def summary(*batches: Any) -> dict[str, float]:
+        totals = MetricTotals(task, shapes)
+        for batch in batches:
+            totals.add(evaluate_batch(task, model, batch))
+        return totals.summary()
+
+    first, second, both = parts
+    try:
+        with evaluating(model, gradients):
+            cut = summary(first, second)
+            whole = summary(both)
+            differing = [n for n in whole if n != "loss" and not is_near(cut.get(n, math.nan), whole[n])]
+            again = summary(both) if differing else whole  # a random metric differs anyway
+    except Exception:  # the task need not support this probe
+        return ""
+    name = next((n for n in differing if whole[n] == again[n]), "")
+    if not name:
+        return ""
+    return (
+        f"The metric {name!r} of {type(task).__name__} depends on how the validation set is split into batches and "
+        "across workers. Return quantities that add up over examples from evaluate (for F1: true positives, false "
+        "positives, false negatives), and compute the metric from their sums in summarise."
+    )
+
+
+def is_near(one: float, other: float) -> bool:
+    return is_same(one, other) or abs(one - other) <= TOLERANCE * max(abs(one), abs(other))
+
+
+def is_same(one: float, other: float) -> bool:
+    return one == other or (math.isnan(one) and math.isnan(other))

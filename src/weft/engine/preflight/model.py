@@ -1,0 +1,167 @@
+"""Construction and validation of a task's model in the preflight."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from weft.config import Config
+from weft.engine.facts import Casting, ShardingFacts
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.data import Data
+from weft.engine.preflight.dtypes import choose
+from weft.engine.training.batch_placement import place_model
+from weft.engine.training.batches import BatchCollator
+from weft.engine.training.running_buffers import saved_buffers
+from weft.engine.training.task_device import place_modules
+from weft.errors import TaskError
+from weft.resilience.checkpoint import check_same_model
+from weft.task import Task
+
+
+class ModelBuilder:
+    """Builds the preflight's model. A pattern may provide a subclass that builds only a part of it."""
+
+    uses_cpu = False  # whether the preflight runs on the CPU although the workers use GPUs
+
+    def build(self, task: Task) -> Any:
+        """Return the task's model. It may lack values until ``shrink`` is called."""
+        return task.model()
+
+    def shrink(self, task: Task, model: nn.Module) -> None:
+        """Reduce ``model`` in place to what the preflight runs."""
+
+    def rebuild(self, task: Task, device: torch.device, casting: Casting) -> nn.Module:
+        model = self.build(task)
+        self.shrink(task, model)
+        place_modules(task, model, device)
+        return place_model(model, device, casting)
+
+    def sharding_facts(self, task: Task, model: nn.Module, casting: Casting) -> ShardingFacts:
+        return ShardingFacts()
+
+    def fall_back(self, error: Exception) -> bool:
+        """Return True if the preflight should start again after ``error``, with the model built in another way."""
+        return False
+
+    def clean_up(self) -> None:
+        """Free the model of a failed attempt."""
+        gc.collect()
+
+
+@contextmanager
+def restored_on_error(task: Task) -> Iterator[None]:
+    """Restore the task's attributes after an exception, because they may refer to an abandoned model."""
+    attributes = dict(vars(task))
+    try:
+        yield
+    except BaseException:
+        vars(task).clear()
+        vars(task).update(attributes)
+        raise
+
+
+def make_model(
+    builder: ModelBuilder,
+    task: Task,
+    data: Data,
+    device: torch.device,
+    pattern: Pattern,
+    config: Config,
+    saved: Mapping[str, Sequence[int]] | None,
+) -> tuple[nn.Module, Casting, str]:
+    """Build and validate the task's model.
+
+    Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). When
+    resuming, ``saved`` holds the checkpoint's tensor shapes by name, which the model must match.
+    """
+    name = type(task).__name__
+    model = builder.build(task)
+    if not isinstance(model, nn.Module):
+        raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
+    if not list(model.parameters()):
+        raise TaskError(f"{name}.model has no parameters, so there is nothing to train.")
+    check_lazy(model, name)
+    check_complex(model, name)
+    if saved:
+        check_same_model({n: torch.empty(tuple(shape), device="meta") for n, shape in saved.items()}, model)
+    builder.shrink(task, model)
+    place_modules(task, model, device)
+    casting, rounded = choose_casting(
+        task, model.to(device), data, config.dtype, microbatch_size(model, pattern, config)
+    )
+    casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
+    return place_model(model, None, casting), casting, rounded
+
+
+def microbatch_size(model: nn.Module, pattern: Pattern, config: Config) -> int:
+    """Return the most examples that a worker passes to the task's loss at once."""
+    workload = pattern.workload
+    microbatches = workload.planned_microbatches(Abridgement.of(model).param_bytes, config)
+    return -(-config.batch // (workload.num_local_batches(config.workers) * microbatches))
+
+
+def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
+    if not (found := {n: p for n, p in model.named_parameters() if p.requires_grad}):
+        raise TaskError(f"{name}.model has only frozen parameters. Leave requires_grad=True on the ones to train.")
+    return found
+
+
+def eval_mode_warning(model: nn.Module, name: str) -> str:
+    """Return a warning if a Hugging Face model with dropout would be trained in eval mode, or ""."""
+    for module in model.modules():
+        if module.training or not hasattr(type(module), "from_pretrained"):
+            continue
+        is_off = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in module.modules())
+        if is_off and any(p.requires_grad for p in module.parameters()):
+            return (
+                f"{name}.model has a {type(module).__name__} in eval mode, as from_pretrained leaves it, so it is "
+                "trained without dropout. To enable dropout, return model.train()."
+            )
+    return ""
+
+
+def check_complex(model: nn.Module, name: str) -> None:
+    if unsupported := [n for n, p in model.named_parameters() if p.is_complex()]:
+        raise TaskError(
+            f"{name}.model has a complex parameter ({unsupported[0]!r}), which is not supported. Store its real and "
+            "imaginary parts in a real tensor, and call torch.view_as_complex on it in forward."
+        )
+    if unsupported := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
+        raise TaskError(
+            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use "
+            "complex64. If model() computes the buffer, you can instead exclude it from checkpoints with "
+            "register_buffer(..., persistent=False)."
+        )
+
+
+def check_lazy(model: nn.Module, name: str) -> None:
+    for n, t in (*model.named_parameters(), *model.named_buffers()):
+        if is_lazy(t):
+            raise TaskError(
+                f"{n} of {name}'s model has no shape yet. A lazy layer such as nn.LazyLinear infers its shape from "
+                "the first batch, but workers need the shape before training starts. Run a batch through the model "
+                "in model() before returning it, as in model(torch.zeros(2, num_features)), or use a layer with an "
+                "explicit input size."
+            )
+
+
+def choose_casting(task: Task, model: nn.Module, data: Data, asked: str, microbatch: int) -> tuple[Casting, str]:
+    """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
+    train, test = BatchCollator(data.train, task), BatchCollator(data.test, task)
+
+    def batches(size: int) -> tuple[Any, Any]:
+        some = np.arange(min(data.num_train or size, size))
+        first = train.load(some) if data.first is None else train.collate(data.first[:size])
+        return first, test.load(np.arange(min(data.num_test, size)))
+
+    return choose(task, model, asked, batches, microbatch)

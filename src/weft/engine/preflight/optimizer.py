@@ -1,0 +1,284 @@
+"""Inspection and validation of a task's optimizer and scheduler in the preflight."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping
+from copy import copy
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.loss import preserve_model_state
+from weft.engine.training.attributes.attribute_state import (
+    AttributeState,
+    fingerprint,
+    omitted_state_warning,
+    unsavable_state_warning,
+)
+from weft.engine.training.compressed_buffers import momentum_of, set_momentum
+from weft.engine.training.evaluation import has_modes
+from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
+from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
+from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
+from weft.engine.training.parameter_replacement import foreign_parameters_message
+from weft.engine.training.parameters import describe_foreign_parameter
+from weft.errors import Incompatible, TaskError
+from weft.task import Parameters, Task
+
+
+def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise TaskError(
+            f"{name}.optimizer returned {type(optimizer).__name__}. Return a torch optimizer over the given params, "
+            "or a list of optimizers over different parameters."
+        )
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        raise TaskError(
+            f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has no hooks and no state that can "
+            "be saved. Call super().__init__(params, defaults) in its __init__."
+        )
+    for part in optimizer.parts if isinstance(optimizer, CombinedOptimizer) else ():
+        has_own_state = type(part).load_state_dict is not torch.optim.Optimizer.load_state_dict
+        if has_hooks(part) or has_modes(part) or has_own_state or inner_optimizers(part):
+            raise TaskError(
+                f"{type(part).__name__} has step hooks, train() and eval() modes, its own load_state_dict or a nested "
+                "optimizer, which Weft supports only for a single optimizer. Return one with several parameter groups."
+            )
+    given = {id(p) for p in params.values()}
+    held = [p for g in optimizer.param_groups for p in g["params"]]
+    if foreign := [p for p in held if id(p) not in given]:
+        raise TaskError(foreign_parameters_message(name, len(foreign)) + describe_foreign_parameter(foreign[0]))
+
+
+def check_schedule(schedule: Any, name: str) -> None:
+    if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
+        raise TaskError(f"{name}.schedule returned {type(schedule).__name__}. Return a torch LRScheduler, or None.")
+
+
+def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
+    """Return the name of the metric that the task's ReduceLROnPlateau should monitor.
+
+    ``mode`` is the scheduler's mode. If it is empty, the task has no such scheduler and the result is "". Raise
+    TaskError if no metric in ``goals`` fits.
+    """
+    if not mode:
+        return ""
+    name, possible = type(task).__name__, ", ".join(goals)
+    metric = task.schedule_metric or ("loss" if mode == "min" else next((n for n in goals if goals[n] == mode), ""))
+    if not metric:
+        raise TaskError(
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), but no metric is declared as "
+            "higher-is-better. Set schedule_metric on the task to the metric that the scheduler should monitor. "
+            f"Choose from: {possible}."
+        )
+    if metric not in goals:
+        raise TaskError(
+            f"{name}.schedule_metric is {metric!r}, which the task does not measure. Choose from: {possible}."
+        )
+    if goals[metric] not in ("", mode):
+        raise TaskError(
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the learning rate while "
+            f"{metric} improves. Use mode={goals[metric]!r}, or set schedule_metric to another metric."
+        )
+    return metric
+
+
+def check_between_steps(
+    optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern
+) -> None:
+    """Raise Incompatible if the optimizer relies on behavior between steps that the run does not provide.
+
+    This applies to ``train()`` and ``eval()`` methods, which only some patterns call, and to a custom ``zero_grad``
+    that leaves gradients in place. Call this after one optimizer step.
+    """
+    kind = type(optimizer)
+    if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
+        raise Incompatible(
+            f"{kind.__name__} has train() and eval() modes, which switch between training and evaluation weights. "
+            f"Pattern {pattern.name!r} does not support such optimizers. Use --pattern allreduce."
+        )
+    if kind.zero_grad is torch.optim.Optimizer.zero_grad:
+        return
+    optimizer.zero_grad()
+    if left := next((name for name, p in stepped.items() if p.grad is not None and bool(p.grad.any())), ""):
+        raise Incompatible(
+            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but Weft clears all gradients before "
+            "each step. To carry values over to the next step, store them in optimizer.state."
+        )
+
+
+def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Mapping[str, Any]) -> None:
+    """Raise Incompatible if the loss reads attributes that ``Task.optimizer`` or ``Task.schedule`` sets.
+
+    When servers run the optimizer, workers call neither method. ``before`` holds the task's attributes from before
+    those calls.
+    """
+    own = vars(task)
+    made = {name: value for name, value in own.items() if name not in before}
+    for name in made:
+        del own[name]
+    try:
+        with preserve_model_state(model):
+            task.loss(model, batch)
+    except AttributeError as error:
+        if error.name in made:
+            raise Incompatible(
+                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets. With "
+                "this pattern, only servers call those methods, so workers do not have the attribute. Set it in "
+                "__init__() or model(), or use --pattern allreduce."
+            ) from error
+    except Exception:  # the trial step has already accepted this batch
+        pass
+    finally:
+        own |= made
+
+
+def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
+    """Return True if any parameter group has a nonzero ``momentum`` or ``betas[0]``."""
+    return any(group.get("momentum") or (group.get("betas") or (0,))[0] for group in optimizer.param_groups)
+
+
+def momentum_before(
+    task: Task,
+    params: Parameters,
+    pattern: Pattern,
+    optimizer: torch.optim.Optimizer,
+    total_steps: int,
+    sparse: bool,
+) -> tuple[float, bool] | str:
+    """Check whether the optimizer's momentum can be applied to the gradients before they are exchanged.
+
+    Return the result of ``plain_momentum`` if it can, and otherwise a string that explains why not.
+    """
+    if sparse:
+        return "some gradients are sparse"
+    if pattern.resolver.clips_gradients:
+        return "clip_norm would clip the momentum, which is larger than the gradient"
+    found = plain_momentum(optimizer)
+    if not isinstance(found, str) and pattern.resolver.needs_momentum:
+        if (schedule := scheduler_setting_momentum(task, params, found[0] / 2, total_steps)) is not None:
+            return f"{schedule} changes the momentum during the run"
+    return found
+
+
+def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str:
+    """Return the optimizer's momentum as ``(factor, is_mean)``, if it can be applied outside the optimizer.
+
+    This works for plain SGD, Adam and AdamW with one factor for all parameters. ``is_mean`` is True for Adam's running
+    mean, and False for SGD's running sum. For other optimizers, return a string that explains why not.
+    """
+    groups = optimizer.param_groups
+    if type(optimizer) is torch.optim.SGD:
+        factors = {group["momentum"] for group in groups}
+        if any(g["nesterov"] or g["dampening"] or (g["weight_decay"] and g["momentum"]) for g in groups):
+            return "its nesterov, dampening or weight_decay needs the momentum to be applied after averaging"
+    elif type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
+        factors = {group["betas"][0] for group in groups}
+        if any(g["weight_decay"] and not g.get("decoupled_weight_decay", True) for g in groups):
+            return "its weight_decay enters the momentum (unlike that of AdamW)"
+    else:
+        return "it is not torch's SGD, Adam or AdamW"
+    if len(factors) > 1:
+        return "its parameter groups have different momentum values"
+    if not 0 < (factor := float(factors.pop())) < 1:
+        return f"its momentum is {factor:g}"
+    return factor, type(optimizer) is not torch.optim.SGD
+
+
+def scheduler_setting_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
+    """Return the class name of the task's scheduler if it changes the momentum, or None.
+
+    The test sets the momentum to ``other``, steps the scheduler through the run, and checks whether that value is
+    overwritten.
+    """
+    for step, optimizer, schedule in scheduled(task, params, total_steps):
+        if step == 0:
+            set_momentum(optimizer.param_groups, other)
+        elif any(momentum_of(group) != other for group in optimizer.param_groups):
+            return type(schedule).__name__
+    return None
+
+
+def find_lr_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
+    """Return the first step whose learning rate is at most half of the peak so far, or None if there is none."""
+    highest = 0.0
+    for step, optimizer, _ in scheduled(task, params, total_steps):
+        rate = float(optimizer.param_groups[0]["lr"])
+        if rate <= highest / 2:
+            return step
+        highest = max(highest, rate)
+    return None
+
+
+def lr_at(task: Task, params: Parameters, total_steps: int, step: int) -> float | None:
+    """Return the learning rate after ``step`` updates, or None if no step-based scheduler sets one."""
+    for _, optimizer, _ in islice(scheduled(copy(task), params, total_steps), step, None):
+        return float(optimizer.param_groups[0]["lr"])
+    return None
+
+
+def scheduled(
+    task: Task, params: Parameters, total_steps: int
+) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
+    """Create a new optimizer and scheduler, and step the scheduler through the run without training.
+
+    Yield (step, optimizer, scheduler) before each update. Nothing is yielded unless the task has a step-based
+    scheduler.
+    """
+    optimizer = build_optimizer(task, params)
+    schedule = task.schedule(optimizer, total_steps)
+    if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
+        return
+    for step in range(total_steps):
+        yield step, optimizer, schedule
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # torch warns that optimizer.step() was not called
+            schedule.step()
+
+
+class StepSideEffects:
+    """A check for side effects of an optimizer step, such as a hook that updates a weight average.
+
+    Create it before the step, and call ``check`` afterward.
+    """
+
+    def __init__(
+        self, task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter]
+    ) -> None:
+        """Record the current state. ``stepped`` holds the parameters that have a gradient, by name."""
+        self.kind = type(optimizer).__name__
+        self.attributes = AttributeState(task, model, optimizer)
+        self.others = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if n not in stepped}
+        self.before = {n: fingerprint(t) for n, t in self.others.items()}
+
+    def check(self, pattern: Pattern) -> None:
+        """Raise Incompatible if the step wrote to something that ``pattern`` cannot keep consistent across workers."""
+        in_task = (name for name in self.attributes.changed() if name.startswith("self."))
+        for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
+            if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
+                raise Incompatible(
+                    f"Each step of {self.kind} also writes to {what}, for example to keep an average of the weights. "
+                    f"Pattern {pattern.name!r} does not support this, because not every worker runs every optimizer "
+                    "step on the full model. Use --pattern allreduce, or remove that write."
+                )
+
+    def _written(self, frozen: bool) -> Iterator[str]:
+        for name, tensor in self.others.items():
+            is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+            if is_frozen is frozen and fingerprint(tensor) != self.before[name]:
+                yield f"{name!r} of the model"
+
+
+def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
+    """Return a warning if training changes plain attributes that the pattern's checkpoints do not save, or ""."""
+    optimizer = attributes.optimizer
+    state = optimizer.state_dict() if optimizer is not None else {}
+    if pattern.capabilities.saves_attributes:
+        lost = [*attributes.state()[1], *custom_entries(state)[1]]
+        return unsavable_state_warning(lost) if lost else ""
+    left_out = dict.fromkeys([*attributes.changed(), *attributes.optimizer_tensors()])
+    return omitted_state_warning(list(left_out), pattern.name) if left_out else ""

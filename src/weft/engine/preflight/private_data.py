@@ -1,0 +1,127 @@
+"""Checks that examples influence a private run only through their own gradients."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils._pytree import tree_map
+from torch.utils.data import Subset
+
+from weft.data.partition import Indices
+from weft.engine.preflight.data_samples import sample_of
+from weft.engine.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.batch_placement import tensors_in
+from weft.engine.training.batches import BatchLoader
+from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.training.precision import full_precision
+from weft.engine.training.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
+from weft.task import Task, count_examples
+
+PART = 4  # examples in each half of a probe batch
+IGNORE_INDEX = -100  # the target that torch's losses skip
+
+
+class ProbeLoader(PrivateBatchLoader):
+    """A loader that fetches each example only once, so that its random augmentation is the same in every batch."""
+
+    load = BatchLoader.load  # the probes choose the seeds
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.examples: dict[int, Any] = {}
+
+    def fetch(self, indices: Indices) -> list[Any]:
+        source = self.dataset
+        while type(source) is Subset:
+            source = source.dataset
+        if hasattr(source, "__getitems__"):  # like collate, it could mix the examples
+            return super().fetch(indices)
+        for index in indices:
+            if index not in self.examples:
+                self.examples[index] = super().fetch(index[None])[0]
+        # collate may modify the examples. A deep copy of a tensor would copy the dataset that it is a view of.
+        return [
+            tree_map(lambda x: x.clone() if torch.is_tensor(x) else copy.deepcopy(x), self.examples[index])
+            for index in indices
+        ]
+
+    def random_state(self) -> Any:
+        return *map(generator_state, self.generators), cpu_rng_state()
+
+    def is_random(self) -> bool:
+        """Return True if building a batch from the same examples samples random numbers."""
+        indices = spread_indices(len(self.dataset), 2 * PART)
+        first, second = ((sample_of(self(indices)), self.random_state()) for _ in range(2))
+        return first != second
+
+
+def carried_data(task: Task, build: Callable[[Task], nn.Module], load: LoadBatch, examples: int) -> str:
+    """Return the path of an attribute in which the loss stores something that depends on the batch, or "".
+
+    Two batches each run on a new model and a shallow copy of the task, because an attribute may
+    be set only by the first call. Call this before the task's loss has run.
+    """
+
+    def stored_after(batch: Any) -> dict[str, Any]:
+        seed_everything(0)
+        twin = copy.copy(task)
+        model = build(twin)
+        attributes = AttributeState(twin, model)
+        twin.loss(model, batch)
+        return attributes.changed_values()
+
+    with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+        chosen = spread_indices(examples, 2 * PART)
+        first, second = stored_after(load(chosen[::2])), stored_after(load(chosen[1::2]))
+    return next((path for path in first | second if first.get(path) != second.get(path)), "")
+
+
+@full_precision()
+def mixes_examples(task: Task, model: nn.Module, load: ProbeLoader, examples: int) -> bool:
+    """Return True if the examples of a batch interact in the training loss, as with mixup or in-batch negatives.
+
+    For a sum of per-example losses, replacing the first half of a batch has the same effect whatever the second half
+    is. All four batches use the same random numbers, so this also holds with dropout and random masking.
+    """
+    if examples < 4 * PART:
+        return False
+    a, b, c, d = np.split(np.random.default_rng(0).choice(examples, 4 * PART, replace=False), 4)
+    quartet = [np.concatenate(halves) for halves in ((a, c), (b, c), (a, d), (b, d))]
+    if len({tuple(t.shape for _, t in tensors_in(load(indices))) for indices in quartet}) > 1:
+        quartet = [np.concatenate([indices, a, b, c, d]) for indices in quartet]  # now all have the same padding
+    for seed in range(4):  # an augmentation may apply to some batches only
+        sums = []
+        draws = []
+        with preserve_model_state(model):
+            for indices in quartet:
+                load(indices)  # fetch the examples before seeding
+                load.seed(seed)
+                expected = sample_of(load(indices))
+                load.seed(seed)
+                batch = load(indices)
+                tensors = [t for _, t in tensors_in(batch)]
+                draws.append((load.random_state(), [t.shape for t in tensors]))
+                if draws[-1] != draws[0] or sample_of(batch) != expected:
+                    return False  # the batches do not get the same random numbers
+                seed_everything(seed)
+                loss = task.loss(model, batch).detach()
+                # The loss may be a mean over the examples, or over the targets that were masked.
+                counts = [
+                    count_examples(task, batch),
+                    *(
+                        int((t != IGNORE_INDEX).sum())
+                        for t in tensors
+                        if t.dtype == torch.int64 and t.layout == torch.strided
+                    ),
+                ]
+                sums.append(float(loss) * np.array(counts))
+        tolerance = ROUNDING_EPS * torch.finfo(loss.dtype).eps * np.abs(sums).max(0)
+        if all(abs(sums[0] - sums[1] - sums[2] + sums[3]) > tolerance):
+            return True
+    return False

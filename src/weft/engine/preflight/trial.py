@@ -1,0 +1,448 @@
+"""The preflight's entry point, which runs one step of a task in a temporary process and collects the Facts."""
+
+from __future__ import annotations
+
+import importlib
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple, cast
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from weft.codecs.spec import AUTO
+from weft.config import Config
+from weft.data.seeding import key_int
+from weft.data.shards import Index
+from weft.engine.facts import BufferFact, Facts, FederatedFacts, OptimizerFacts, ParamFact
+from weft.engine.pattern import Pattern
+from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.preflight.added_parameters import why_not as why_not_settled
+from weft.engine.preflight.batch_state import batch_state_warning
+from weft.engine.preflight.block_options import prepare_blocks, recomputed_bytes
+from weft.engine.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
+from weft.engine.preflight.data import Data, describe_stream, drop_small_clients, load_data, probe_source
+from weft.engine.preflight.data_samples import samples_of
+from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
+from weft.engine.preflight.loading import probe_loading
+from weft.engine.preflight.loss import MAX_PROBE, SINGLE_EXAMPLE_ERROR, loss_weighting_warning, min_batch_size
+from weft.engine.preflight.metrics import check_picture, metrics_warning, trial_evaluation
+from weft.engine.preflight.mixed_precision import autocasting
+from weft.engine.preflight.model import (
+    ModelBuilder,
+    eval_mode_warning,
+    make_model,
+    microbatch_size,
+    restored_on_error,
+    trainable,
+)
+from weft.engine.preflight.optimizer import (
+    check_optimizer,
+    check_schedule,
+    check_without_optimizer,
+    find_lr_drop,
+    has_momentum,
+    lr_at,
+    momentum_before,
+    monitored_metric,
+)
+from weft.engine.preflight.private_data import ProbeLoader, carried_data
+from weft.engine.preflight.step_cost import is_light, measure_step_cost
+from weft.engine.preflight.trial_optimizer import TrialOptimizer
+from weft.engine.preflight.trial_step import describe_moved_parameter, trial_step
+from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.preflight.written_parameters import parameter_write_warning
+from weft.engine.training.attributes.attribute_state import abbreviate_names, iterator_warning
+from weft.engine.training.batches import BatchLoader
+from weft.engine.training.devices import choose_device
+from weft.engine.training.gpu_clock import synchronized_time
+from weft.engine.training.optimizers.combined_optimizer import build_optimizer
+from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
+from weft.engine.training.parameters import (
+    check_not_compiled,
+    gradient_hook_warning,
+    hooked_parameter,
+    max_norm_warning,
+    sync_batch_norm_warning,
+)
+from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.running_buffers import BufferWriteDetector
+from weft.engine.training.task_device import assign_device, explaining_device_errors
+from weft.errors import Incompatible
+from weft.machine.linux import processor_name
+from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
+from weft.task import Parameters, Task, count_examples
+from weft.utils.run_record import plain_value
+
+
+def preflight(
+    task: Task,
+    pattern: Pattern,
+    config: Config,
+    known: Mapping[str, Index] | None = None,
+    per_host: int = 1,
+    saved_model: Mapping[str, Sequence[int]] | None = None,
+    shares_gpus: bool = True,
+    is_checked: bool = False,
+    resume_step: int = 0,
+) -> Facts:
+    """Run one trial step and one evaluation of ``task``, validate both, and return the findings.
+
+    Args:
+        known: The shard indexes of a resumed run. The shards must still match them.
+        per_host: The number of workers that will share this host.
+        saved_model: The tensor shapes in the checkpoint to resume from, by name.
+        shares_gpus: Whether all workers on this host see the same GPUs.
+        is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
+        resume_step: The step of the checkpoint to resume from.
+    """
+    if pattern.workload.has_remote_data:
+        return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))
+    make_builder = pattern_hook(pattern, "model_builder")
+    builder = make_builder(pattern, config) if make_builder else ModelBuilder()
+    while True:
+        try:
+            with restored_on_error(task), explaining_device_errors(), ExitStack() as stack:
+                return collect_facts(
+                    builder,
+                    task,
+                    pattern,
+                    config,
+                    known or {},
+                    per_host,
+                    saved_model,
+                    shares_gpus,
+                    is_checked,
+                    resume_step,
+                    stack,
+                )
+        except Exception as error:
+            if not builder.fall_back(error):
+                raise
+        builder.clean_up()
+
+
+def collect_facts(
+    builder: ModelBuilder,
+    task: Task,
+    pattern: Pattern,
+    config: Config,
+    known: Mapping[str, Index],
+    per_host: int,
+    saved_model: Mapping[str, Sequence[int]] | None,
+    shares_gpus: bool,
+    is_checked: bool,
+    resume_step: int,
+    stack: ExitStack,
+) -> Facts:
+    """Run the preflight on local data. Closing ``stack`` restores the task's methods."""
+    name, free_bytes, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
+    target, why_device = choose_device(config, pattern, per_host, shares_gpus)
+    device = torch.device("cpu") if builder.uses_cpu else target
+    assign_device(task, device)
+    seed_everything(key_int(config.seed, "data"))
+    data = load_data(task, pattern, config, known, is_spread=bool(config.hosts) or per_host < config.workers)
+    samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
+    seed_everything(key_int(config.seed, "init"))
+    model, casting, precision_warning = make_model(builder, task, data, device, pattern, config, saved_model)
+    abridgement = Abridgement.of(model)
+    about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
+    before_step: dict[str, Any] = {"sharding": builder.sharding_facts(task, model, casting)}
+    learn_before_step = pattern_hook(pattern, "learn_before_step")
+    if learn_before_step:
+        before_step |= learn_before_step(pattern, task, model, casting, config)
+    block_options = pattern.workload.block_options
+    if block_options:
+        check_not_compiled(model, name, in_place=True)
+        prepare_blocks(task, model, block_options, target)
+    autocast = pattern.workload.uses_autocast
+    if autocast:
+        # A CPU that stands in for a GPU may be over ten times slower in bfloat16 than in float32.
+        stack.enter_context(autocasting(task, device, only_if_needed=device != target))
+    params = trainable(model, name)
+    trainable_ratio = abridgement.trainable_ratio
+    pointers = {n: p.data_ptr() for n, p in params.items()}
+    before_optimizer = dict(vars(task))
+    optimizer = build_optimizer(task, Parameters(params))
+    moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
+    check_optimizer(optimizer, params, name)
+    total_steps = config.total_steps(data.num_train)
+    schedule = task.schedule(optimizer, max(total_steps, 100))  # a federated run may have more rounds than that total
+    check_schedule(schedule, name)
+    record = record_hyperparameters(optimizer, schedule)
+    lr = plain_value(optimizer.param_groups[0].get("lr"))
+    unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
+    rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
+
+    batches = BatchLoader(data.train, task, device, casting)
+    if min_batch := min_batch_size(task, model, batches) if 1 in data.clients else 0:
+        data = drop_small_clients(data, task, config, pattern, min_batch)
+    batch_of = partial(representative_batch, task, data, batches, pattern)
+    local_batch = -(-config.batch // workers)
+    microbatch = microbatch_size(model, pattern, config)
+    carries = ""
+    if pattern.workload.has_private_data:
+        carries = carried_data(
+            task, partial(builder.rebuild, device=device, casting=casting), *probe_source(data, batches)
+        )
+    buffers = BufferWriteDetector(model, name)
+    # With a single local batch, the optimizer may read whatever the loss has stored.
+    is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
+    stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model)
+    while True:
+        batch = batch_of(microbatch)
+        other = None if is_single else partial(batch_of, microbatch, from_end=True)
+        try:
+            step = trial_step(task, pattern, model, params, stepper, buffers, batch, batches.missing, other)
+            break
+        except ValueError as error:
+            if not (microbatch == 1 < local_batch and SINGLE_EXAMPLE_ERROR in str(error)):
+                raise
+            microbatch = 2  # workers enlarge their micro-batches for BatchNorm too
+    recomputed = recomputed_bytes(task, model, batch) if "recompute" in block_options else 0
+    test_batches = BatchLoader(data.test, task, device, casting)
+    validation_batch = test_batches(np.arange(min(data.num_test, 2)))
+    evaluation = trial_evaluation(task, pattern, model, params, validation_batch)
+    if not (pattern.capabilities.splits_model or task.private_data):  # such runs render no pictures
+        check_picture(task, model)
+    if not pattern.capabilities.workers_run_optimizer:
+        check_without_optimizer(task, model, batch, before_optimizer)
+    running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
+
+    loading = probe_loading(task, data, pattern, config)
+    if data.first is not None:
+        data.notes.append(describe_stream(data.train, config, loading))
+    if config.loaders and loading.why_in_worker:
+        data.warnings.append(f"--loaders {config.loaders} starts no processes, because {loading.why_in_worker}.")
+
+    messages = [
+        precision_warning,
+        about_norm,
+        eval_mode_warning(model, name),
+        gradient_hook_warning(model, name, workers),
+        max_norm_warning(model, name, workers),
+        *dict.fromkeys(data.warnings),
+    ]
+    if any(p.dtype == torch.bfloat16 for p in params.values()):
+        messages.append(
+            f"{name} trains weights in pure bfloat16, where small updates (below about 0.4% of a weight) are lost to "
+            "rounding. Keep the trainable weights in float32, and compute in bfloat16 with autocast."
+        )
+    about_loss, source = "", probe_source(data, batches)
+    checks = not is_checked or pattern.workload.has_private_data
+    is_random = False
+    if pattern.workload.has_private_data:
+        probe = ProbeLoader(data.train, task, device, casting)
+        source = probe_source(data, probe)
+        is_random = probe.is_random()  # a batch then differs from its parts, whatever the loss is
+    # The privacy guarantee relies on these checks, so a small batch does not weaken them.
+    limit = MAX_PROBE if pattern.workload.has_private_data else microbatch
+    cores = max(1.0, usable_cores() / config.threads)
+    beside = min(per_host, int(cores)) - 1 if target.type == "cpu" else 0
+    threads = torch.get_num_threads()
+    if abridgement.representatives:  # these probes are not timed, so they may use the other workers' cores
+        stack.callback(torch.set_num_threads, threads)
+        torch.set_num_threads(threads * (1 + beside))
+    # Clients are weighted by num_examples too.
+    is_split = pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
+    if checks and is_split and not is_random:
+        about_loss = loss_weighting_warning(task, model, *source, data.train, limit, autocast)
+        if not (step.side_effects.writes_parameter or hooked_parameter(model)):
+            about_loss = gradient_averaging_warning(task, model, *source, step.changed_attributes, limit, about_loss)
+        messages.append(about_loss)
+    if checks and not is_single and data.num_test > 1:
+        messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation, limit))
+    if workers > 1:
+        messages.append(batch_state_warning(task, model, *source, step.changed_attributes, limit))
+        messages.append(buffer_averaging_warning(task, model, *source, running, limit))
+    min_batch = min_batch or min_batch_size(task, model, source[0])
+    torch.set_num_threads(threads)
+    may_join = config.max_workers if pattern.capabilities.is_elastic else 0  # a resize has its own preflight
+    max_workers = pattern.workload.num_local_batches(max(config.workers, may_join))
+    if pattern.workload.num_clients is None and config.batch < min_batch * max_workers and min_batch > 1:
+        messages.append(
+            f"batch={config.batch} leaves some of {max_workers} workers a single example, which BatchNorm cannot "
+            f"normalize. They compute it together with a second example. Use --batch {min_batch * max_workers} or more "
+            "to avoid that."
+        )
+    momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
+    writes = step.side_effects.writes_parameter or evaluation.writes
+    abridgement.measure_time_ratio(lambda: task.loss(model, batch))
+    all_sparse = set(abridgement.extend(step.sparse))
+    all_running = set(abridgement.extend(running))
+    facts = Facts(
+        params=[
+            ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in all_sparse)
+            for n, p in abridgement.full_size(model.named_parameters()).items()
+        ],
+        buffers=[
+            BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in all_running)
+            for n, b in abridgement.full_size(model.named_buffers()).items()
+        ],
+        train_examples=data.num_train,
+        test_examples=data.num_test,
+        indexes=data.indexes,
+        about_data=data.notes,
+        owned=data.owned,
+        least_examples=min_batch,
+        samples=samples,
+        activation_bytes=step.activation_bytes * local_batch // microbatch,
+        recomputed_bytes=recomputed * local_batch // microbatch,
+        unsaved=" ".join(filter(None, [step.unsaved, loading.unsaved, iterator_warning(task)])),
+        loading=loading,
+        sums=evaluation.shapes,
+        metric_goals=evaluation.goals,
+        evaluates_with_state=evaluation.has_state,
+        evaluates_with_gradients=evaluation.with_gradients,
+        notes=task.notes(),
+        warnings=[text for text in messages if text],
+        about_loss=about_loss,
+        casting=casting,
+        record=record,
+        device=target.type,
+        why_device=why_device,
+        gpus=torch.cuda.device_count() if target.type == "cuda" else 0,
+        first_loss=0.0 if pattern.workload.has_private_data else step.loss,
+        processor=torch.cuda.get_device_name() if device.type == "cuda" else processor_name(),
+        cores=cores,
+        memory_left=free_bytes,
+        limits=memory_limits(),
+        federated=FederatedFacts(
+            client_examples=data.clients,
+            evaluated_clients=data.evaluated_clients,
+            is_tensor_dataset=batches.tensors is not None,
+        ),
+        optimizer=OptimizerFacts(
+            name=type(optimizer).__name__,
+            state_bytes=round(trainable_ratio * stepper.state_bytes),
+            is_elementwise=type(optimizer) in ELEMENTWISE,
+            has_momentum=has_momentum(optimizer),
+            momentum=None if isinstance(momentum, str) else momentum,
+            why_no_momentum=momentum if isinstance(momentum, str) else "",
+            lr_drop_step=rate_drops_at,
+            has_all_params=sum(len(group["params"]) for group in optimizer.param_groups) == len(params),
+            is_random=step.is_random,
+        ),
+        side_effects=msgspec.structs.replace(
+            step.side_effects, writes_parameter=writes, moves_parameter=moves, carries_data=carries
+        ),
+        **before_step,
+    )
+    if microbatch < local_batch and is_light(facts, workers) and not pattern.workload.accumulates:
+        # A pipeline is compared with unsplit batches, and a small model's time does not scale with its examples.
+        microbatch = local_batch
+        batch = batch_of(local_batch)
+    if pattern.preflight:
+        tried = TriedTask(
+            task=task,
+            config=config,
+            model=model,
+            optimizer=optimizer,
+            schedule=schedule,
+            batch=batch_of,
+            load=source[0],
+            held_out=validation_batch,
+            beside=beside,
+            has_sparse_gradients=bool(step.sparse),
+            writes=writes,
+            microbatch=microbatch,
+        )
+        facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
+    if pattern.workload.has_microbatches(facts):
+        if text := microbatch_buffer_warning(task, model, *source, running, limit):
+            facts.warnings.append(text)
+        if step.repeated_writes:
+            facts.warnings.append(
+                f"{name}.loss changes {abbreviate_names(step.repeated_writes)} on every call, which here means once "
+                "per micro-batch and several times per step."
+            )
+    pattern.check(facts, config)
+    mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
+    facts = msgspec.structs.replace(facts, schedule_metric=monitored_metric(task, mode, pattern.metric_goals(facts)))
+    if task.schedule_metric and not mode:
+        facts.warnings.append(
+            f"schedule_metric={task.schedule_metric!r} has no effect, because the task's schedule() does not return a "
+            "ReduceLROnPlateau."
+        )
+    if unsettled:
+        raise Incompatible(unsettled)
+    if pattern.capabilities.splits_model or pattern.resolver.needs_speed or getattr(pattern, "compress", None) == AUTO:
+        seconds = step_seconds(task, model, batch, stepper, local_batch / microbatch)
+        facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
+    if data.first is None:  # the time to read a stream cannot be measured here
+        step_cost = measure_step_cost(task, model, stepper, batch_of, facts, config, workers, microbatch)
+        facts = msgspec.structs.replace(facts, step_cost=step_cost)
+    if resume_step:
+        if schedule is not None:
+            lr = lr_at(task, Parameters(params), pattern.workload.total_updates(facts, config), resume_step)
+        facts = msgspec.structs.replace(facts, optimizer=msgspec.structs.replace(facts.optimizer, resumed_lr=lr))
+    if (
+        step.side_effects.changes_parameter
+        and workers > 1
+        and other is not None
+        and not max_norm_warning(model, name, workers)
+    ):
+        # This check comes last, because it creates new models and the task may store them.
+        if text := parameter_write_warning(task, lambda: builder.rebuild(task, device, casting), batch, other()):
+            facts.warnings.append(text)
+    return facts
+
+
+def pattern_hook(pattern: Pattern, name: str) -> Any:
+    """Return an optional function of the pattern's preflight module, or None."""
+    return getattr(importlib.import_module(pattern.preflight), name, None) if pattern.preflight else None
+
+
+MAX_BATCHES = 100  # local batches
+
+
+def representative_batch(
+    task: Task, data: Data, batches: BatchLoader, pattern: Pattern, examples: int, from_end: bool = False
+) -> Any:
+    """Return a batch of up to ``examples`` training examples, taken from the end of the dataset if ``from_end`` is set.
+
+    Batches for which ``Task.num_examples`` returns 0 are skipped if possible, because their loss may be NaN.
+    """
+    available = (data.num_train or examples) if data.first is None else len(data.first)
+    num = min(available, examples)
+    stride = 1 if pattern.workload.num_clients is None else available // num  # for clients, sample across the dataset
+    starts = range(0, available - (num - 1) * stride, num)
+    for start in (starts[::-1] if from_end else starts)[: MAX_BATCHES * pattern.workload.accumulation_steps]:
+        indices = start + np.arange(num) * stride
+        batch = batches(indices) if data.first is None else batches.of([data.first[k] for k in indices])
+        if count_examples(task, batch):
+            break
+    return batch
+
+
+class Seconds(NamedTuple):
+    step_s: float
+    optimizer_s: float  # the optimizer's part of step_s
+
+
+MAX_REPEATS, REPEAT_S = 3, 1.0
+
+
+def step_seconds(task: Task, model: nn.Module, batch: Any, stepper: TrialOptimizer, microbatches: float) -> Seconds:
+    """Time a few training steps and return the timings of the fastest. A warm-up step must have run already.
+
+    ``batch`` is computed once per step, and its time is counted ``microbatches`` times.
+    """
+    abridgement = Abridgement.of(model)
+    found: list[Seconds] = []
+    begin = time.perf_counter()
+    while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:
+        model.zero_grad()
+        marks = [time.perf_counter()]
+        for work in (task.loss(model, batch).backward, stepper.step_again):
+            work()
+            marks.append(synchronized_time())
+        gradient_s = abridgement.time_ratio * microbatches * (marks[1] - marks[0])
+        optimizer_s = abridgement.trainable_ratio * (marks[2] - marks[1] + stepper.parts_s)
+        found.append(Seconds(gradient_s + optimizer_s, optimizer_s))
+    return min(found)

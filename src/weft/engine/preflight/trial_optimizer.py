@@ -1,0 +1,64 @@
+"""The preflight's optimizer steps, which avoid holding the optimizer state of a whole model that workers split."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from weft.engine.training.gpu_clock import synchronized_time
+from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+
+PART_BYTES = 16 << 20  # of parameters that are stepped together
+
+
+class TrialOptimizer:
+    """Steps an optimizer, and measures its state.
+
+    If the model is split and the optimizer is elementwise, it steps a few parameters at a time and then frees their
+    gradients and state. Such a step is timed once, in ``parts_s``, and not repeated.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, splits_model: bool) -> None:
+        self.optimizer = optimizer
+        self.state_bytes = 0
+        self.parts_s = 0.0
+        is_plain = type(optimizer) in ELEMENTWISE and not has_hooks(optimizer)
+        is_large = sum(p.nbytes for p in self._params()) > PART_BYTES
+        # State that the constructor created, as Adagrad's does, would not be created again.
+        self.in_parts = splits_model and is_plain and is_large and not optimizer.state
+
+    def first_step(self) -> None:
+        if not self.in_parts:
+            self.optimizer.step()
+            self._count_state()
+            return
+        pending = [(p, p.grad) for p in self._params() if p.grad is not None]
+        self.optimizer.zero_grad()
+        while pending:
+            nbytes = 0
+            while pending and nbytes < PART_BYTES:
+                p, grad = pending.pop()
+                p.grad = grad
+                nbytes += p.nbytes
+            self._step_part()
+
+    def step_again(self) -> None:
+        """Take a step for the caller to time. The caller adds ``parts_s`` to the elapsed time."""
+        if not self.in_parts:
+            self.optimizer.step()
+
+    def _step_part(self) -> None:
+        self.optimizer.step()  # this one allocates the state, so it is slower than the run's steps
+        begin = synchronized_time()
+        self.optimizer.step()
+        self.parts_s += synchronized_time() - begin
+        self._count_state()
+        self.optimizer.state.clear()
+        self.optimizer.zero_grad()
+
+    def _params(self) -> list[Tensor]:
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
+    def _count_state(self) -> None:
+        for state in self.optimizer.state.values():
+            self.state_bytes += sum(t.numel() * t.itemsize for t in state.values() if isinstance(t, Tensor))

@@ -1,0 +1,38 @@
+"""Detection of batch-dependent writes to parameters, such as ActNorm's initialization from its first batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+
+from weft.engine.training.attributes.attribute_state import abbreviate_names
+from weft.engine.training.rng_state import seed_everything
+from weft.task import Task
+
+
+def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
+    """Return a warning if the loss writes batch-dependent values to a parameter, or "".
+
+    The test compares the parameters after the batches ``one`` and ``other``. Each batch runs on a new model, because
+    some layers write only on their first call.
+    """
+
+    def norms_after(batch: Any) -> dict[str, float]:
+        seed_everything(0)
+        model = new_model()
+        task.loss(model, batch)
+        return {name: float(p.detach().double().norm()) for name, p in model.named_parameters()}
+
+    try:
+        first, second, again = norms_after(one), norms_after(other), norms_after(one)
+    except Exception:  # the task may work only with its first model
+        return ""
+    if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
+        return ""
+    return (
+        f"{type(task).__name__}.loss sets parameter {abbreviate_names(found)} from the examples in its batch. Each "
+        "worker has different examples, so their models will differ. If this initializes a layer, run a batch "
+        "through it in model(). Otherwise use --workers 1."
+    )

@@ -1,0 +1,117 @@
+"""Finds a model's blocks: the submodules that are gathered, recomputed, compiled or assigned to a stage as units."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+
+from weft.engine.facts import summarize_names
+from weft.errors import TaskError
+from weft.task import Task
+
+EXAMPLE = """    def blocks(self, model):
+        return list(model.layers)  # submodules of the model, in execution order"""
+
+
+def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str, nn.Module]:
+    """Return the model's blocks by name.
+
+    The blocks come from ``task.blocks`` if the task overrides that method, and are detected automatically otherwise.
+    Every block has parameters, and no block contains another.
+
+    Args:
+        disjoint: Whether to forbid shared parameters. If true, a detected block that shares a parameter with the rest
+            of the model is skipped, and TaskError is raised if two of the task's own blocks share one.
+    """
+    names = {module: name for name, module in model.named_modules() if name}
+    own = type(task).blocks is not Task.blocks
+    found = check(task, names, task.blocks(model)) if own else list(outermost(model))
+    blocks = {names[block]: block for block in found if block is not model}
+    if disjoint and not own:
+        return with_own_parameters(model, blocks)
+    if disjoint and (shared := shared_parameter(blocks)):
+        raise TaskError(
+            f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]}, so each block would train a "
+            f"separate copy. In {type(task).__name__}.blocks, merge them into one block or omit both. For "
+            f"example:\n{EXAMPLE}"
+        )
+    return blocks
+
+
+def check(task: Task, names: dict[nn.Module, str], inputs: Any) -> Sequence[nn.Module]:
+    who = f"{type(task).__name__}.blocks"
+    if isinstance(inputs, nn.ModuleList | nn.Sequential):
+        inputs = list(inputs)
+    if not isinstance(inputs, list | tuple) or not all(isinstance(block, nn.Module) for block in inputs):
+        raise TaskError(
+            f"{who} returned {type(inputs).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
+        )
+    for block in inputs:
+        if block not in names:
+            raise TaskError(
+                f"{who} returned a {type(block).__name__} that is not part of the model. Return the model's own "
+                f"submodules. For example:\n{EXAMPLE}"
+            )
+        if not any(True for _ in block.parameters()):
+            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters. Remove it from the list.")
+    for inner in inputs:
+        for outer in inputs:
+            if inner is not outer and names[inner].startswith(f"{names[outer]}."):
+                raise TaskError(
+                    f"{who} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
+                )
+    if len({id(block) for block in inputs}) < len(inputs):
+        raise TaskError(f"{who} returned a module twice. Return each module once.")
+    return list(inputs)
+
+
+def outermost(module: nn.Module) -> Sequence[nn.Module]:
+    """Detect the blocks of ``module``: the entries of its outermost ``ModuleList`` and ``Sequential`` containers.
+
+    Entries without parameters are skipped. If this finds no blocks, return the direct children that have parameters.
+    """
+    found: list[nn.Module] = []
+
+    def walk(module: nn.Module, listed: bool) -> None:
+        for child in module.children():
+            if isinstance(child, nn.ModuleList | nn.Sequential):
+                walk(child, True)
+            elif listed:
+                if any(True for _ in child.parameters()) and child not in found:
+                    found.append(child)
+            else:
+                walk(child, False)
+
+    walk(module, isinstance(module, nn.ModuleList | nn.Sequential))
+    return found or [child for child in module.children() if any(True for _ in child.parameters())]
+
+
+def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
+    """Return the blocks that share no parameter (such as a tied embedding) with the rest of the model."""
+    homes: dict[nn.Module, set[str]] = {}
+    for name, block in blocks.items():
+        for module in block.modules():
+            homes.setdefault(module, set()).add(name)
+    users: dict[nn.Parameter, set[str]] = {}
+    for module in model.modules():
+        for p in module._parameters.values():
+            if p is not None:
+                users.setdefault(p, set()).update(homes.get(module, {""}))
+    return {name: block for name, block in blocks.items() if all(users[p] == {name} for p in block.parameters())}
+
+
+def shared_parameter(blocks: dict[str, nn.Module]) -> tuple[str, str, str] | None:
+    """Return ``(parameter, block, other block)`` for the first parameter that two blocks share, or None."""
+    owner: dict[int, tuple[str, str]] = {}
+    for block_name, block in blocks.items():
+        for name, p in block.named_parameters():
+            if owner.setdefault(id(p), (block_name, name))[0] != block_name:
+                return f"{block_name}.{name}", owner[id(p)][0], block_name
+    return None
+
+
+def kind_of(name: str) -> str:
+    """Return the name that a module shares with its counterparts in the other blocks."""
+    return summarize_names([f".{name}"])

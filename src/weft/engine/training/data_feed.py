@@ -1,0 +1,230 @@
+"""Feeds, which sample and load a worker's training examples at each step.
+
+The training loop uses only the ``Feed`` protocol. ``next`` returns the indices of a local batch, and ``batch`` loads
+all or some of them.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import numpy as np
+import psutil
+from torch.utils.data import IterableDataset
+
+from weft.data.mirrors import Warn
+from weft.data.partition import DIVIDED, Indices, Random
+from weft.data.partition import parse as parse_partitioner
+from weft.data.sampler import Draw, Sampler
+from weft.data.shard_sampler import ShardSampler
+from weft.data.shards import Index, Reader, Shards
+from weft.engine.context import Context
+from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, groups_of
+from weft.engine.training.loading.keyed_batches import make_batch_loader
+from weft.engine.training.loading.loaders import Loaders
+from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
+from weft.engine.training.loading.streams import StreamReader, name_of
+from weft.errors import DataError
+from weft.task import Task, count_examples
+
+#: Limits for a validation stream, which is read into memory.
+MAX_VALIDATION_EXAMPLES = 200_000
+MAX_VALIDATION_BYTES = 2 << 30
+
+Split = Callable[[Indices], list[Indices]]
+
+
+class Feed(Protocol):
+    """One rank's source of training batches. All ranks construct it the same way and call ``next`` in lockstep."""
+
+    loaders: Loaders
+
+    def next(self) -> Draw:
+        """Return the indices of this rank's part of the next global batch, and the size of that global batch."""
+
+    def batch(self, indices: Indices) -> Any:
+        """Load ``indices`` as a batch on the device. They must come from the latest call to ``next``."""
+
+    def missing(self, batch: Any) -> str:
+        """Return an error text that says where ``batch`` contains NaN and how to fix it, or "" if it has no NaN.
+
+        ``batch`` must be the most recently loaded batch.
+        """
+
+    def companion(self, index: int) -> int:
+        """Return the index of a second example to load with ``index``, for models that reject a batch of one.
+
+        ``index`` must be in the latest local batch.
+        """
+
+    def spares(self) -> Iterator[Any]:
+        """Yield small filler batches, for a rank that has no examples but must still run the model with the others."""
+
+    def cut(self, shares: Sequence[int]) -> None:
+        """Set the local batch sizes, so that rank r gets ``shares[r]`` examples of each full global batch.
+
+        The sizes are not included in ``state_dict``.
+        """
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the current position in the data, as a small JSON-serializable dict that is the same on all ranks."""
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from the position in ``state``, which may have been saved with another world size.
+
+        Raise ConfigError if ``state`` was saved with different data or sampling settings.
+        """
+
+    def stream_state(self) -> Any:
+        """Return the state_dict of the training stream, or None if the dataset has no such state to save."""
+
+    def load_stream_state(self, state: Any) -> None: ...
+
+
+class IndexedFeed:
+    """A feed for datasets with random access. A sampler picks the indices, and ``BatchLoader`` loads them.
+
+    ``split`` divides a local batch into the micro-batches that the worker will ask for, which ``loaders`` prepare.
+    """
+
+    def __init__(self, sampler: Sampler | ShardSampler, batches: BatchLoader, loaders: Loaders, split: Split) -> None:
+        self.sampler = sampler
+        self.batches = batches
+        self.loaders = loaders
+        self.split = split
+        self.missing = batches.missing
+        self.companion = sampler.companion
+        self.state_dict = sampler.state_dict
+        self.load_state_dict = sampler.load_state_dict
+        self._expected: list[Indices] = []  # the micro-batches of this step that are still to come
+        self._number = 0  # of the first of them, counted over all steps
+        self._has_loaders = loaders.is_possible and batches.tensors is None
+
+    def next(self) -> Draw:
+        draw = self.sampler.next()
+        self.batches.epoch = draw.epoch
+        if self._has_loaders:
+            self.loaders.step()
+            self._expect(draw)
+        return draw
+
+    def _expect(self, draw: Draw) -> None:
+        self._number += len(self._expected)
+        self._expected = [indices for indices in self.split(draw.indices) if len(indices)]
+
+    def batch(self, indices: Indices) -> Any:
+        if not (self._expected and np.array_equal(indices, self._expected[0])):
+            return self.batches(indices)
+        loaded = self.loaders.take(self._number, *self._request(indices), self._upcoming)
+        self._number += 1
+        del self._expected[0]
+        return self.batches(indices, loaded)
+
+    def _request(self, indices: Indices) -> tuple[Any, Callable[[], Any]]:
+        return (self.batches.epoch, indices.tobytes()), partial(self.batches.load, indices)
+
+    def _upcoming(self, is_own: Callable[[int], bool]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+        """Continue with a loader's own copy of the sampler."""
+        while True:
+            for number, indices in enumerate(self._expected, self._number):
+                if is_own(number):
+                    yield self._request(indices)
+            draw = self.sampler.next()
+            self.batches.epoch = draw.epoch
+            self._expect(draw)
+
+    def spares(self) -> Iterator[Any]:
+        count = len(self.batches.dataset)
+        for start in range(0, count, SPARE_BATCH_SIZE):
+            yield self.batches(np.arange(start, start + SPARE_BATCH_SIZE) % count)
+
+    def cut(self, shares: Sequence[int]) -> None:
+        self.sampler.cut(shares)
+        self.loaders.close()
+
+    def stream_state(self) -> None:
+        return None
+
+    def load_stream_state(self, state: Any) -> None:
+        pass
+
+
+def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tuple[Any, float]:
+    """Load ``indices``, and return the batch with its weight from ``Task.num_examples``.
+
+    ``least`` is the model's minimum batch size. If it is 2, as with BatchNorm, a lone example is padded with a second
+    one. The padding does not count toward the weight, so the weights of all ranks still add up to that of the global
+    batch.
+    """
+    batch = feed.batch(indices)
+    weight = count_examples(task, batch)
+    if len(indices) < least:
+        batch = feed.batch(np.append(indices, feed.companion(int(indices[0]))))
+    return batch, weight
+
+
+def as_indexable(dataset: Any, index: Index | None, warn: Warn = warnings.warn) -> Any:
+    """Return a Reader if ``dataset`` is a ``Shards``, so that it can be indexed. Return other datasets unchanged."""
+    if isinstance(dataset, Shards):
+        assert index is not None
+        return Reader(dataset, index, warn)
+    return dataset
+
+
+def report_once(ctx: Context, text: str) -> None:
+    """Send a warning to the run's output, unless any process of the run has already sent it."""
+    ctx.emit("warning", text=text, once=True)
+
+
+def read_validation_stream(dataset: Any, seed: int) -> Any:
+    """Return the examples of a validation set that is a stream, as a list. Return other datasets unchanged."""
+    if not isinstance(dataset, IterableDataset):
+        return dataset
+    reader = StreamReader(dataset, seed, chunk_size=64, uses_state=False)
+    process = psutil.Process()
+    limit_bytes = process.memory_info().rss + MAX_VALIDATION_BYTES
+    examples: list[Any] = []
+    while reader.cursors:
+        examples += reader.pull()
+        if len(examples) > MAX_VALIDATION_EXAMPLES or process.memory_info().rss > limit_bytes:
+            raise DataError(
+                f"The validation stream {name_of(dataset)} exceeds {MAX_VALIDATION_EXAMPLES:,} examples or "
+                f"{MAX_VALIDATION_BYTES >> 30} GiB, but each worker keeps it in memory. Shorten it, as with "
+                "take(5000), or use a map-style dataset."
+            )
+    return examples
+
+
+def make_feed(train: Any, ctx: Context, relabeled: Any = None, split: Split | None = None) -> Feed:
+    """Create this rank's training feed.
+
+    Args:
+        relabeled: The dataset to load the examples from instead of ``train``, for a label-flipping attacker.
+        split: Divides a local batch into its micro-batches. Without it, the feed starts no loaders.
+    """
+    config = ctx.config
+    index = ctx.facts.indexes.get("training")
+    workload = ctx.pattern.workload
+    where = (config.batch, workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world))
+    dataset = as_indexable(train if relabeled is None else relabeled, index, partial(report_once, ctx))
+    batches = make_batch_loader(dataset, ctx, "training")
+
+    if isinstance(train, IterableDataset):
+        loaders = Loaders(ctx if split else None, train=train)
+        if config.partition == DIVIDED:
+            return DividedStreamFeed(train, ctx, batches, loaders)
+        return StreamFeed(StreamReader.of(train, ctx, loaders, config.batch), *where, batches)
+
+    sampler: Sampler | ShardSampler
+    if isinstance(train, Shards):
+        assert index is not None
+        sampler = ShardSampler(index, *where, config.seed)
+    else:
+        # With clients, the partition has already been applied to them.
+        partitioner = parse_partitioner(config.partition) if workload.num_clients is None else Random()
+        sampler = Sampler(len(train), *where, config.seed, partitioner, *groups_of(train, ctx.task, partitioner))
+    loaders = Loaders(ctx if split else None, train=dataset, collate=ctx.task.collate)
+    return IndexedFeed(sampler, batches, loaders, split or (lambda indices: [indices]))

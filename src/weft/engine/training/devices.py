@@ -1,0 +1,136 @@
+"""Device selection. Each worker runs on the CPU or on a GPU that no other worker uses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from weft.comm.torch_distributed import has_nccl
+from weft.config import Config
+from weft.cost import HIERARCHICAL
+from weft.engine.facts import Facts
+from weft.engine.pattern import Pattern
+from weft.errors import ConfigError
+
+CPU_ONLY_LINKS = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
+
+
+class DeviceChoice(NamedTuple):
+    device: torch.device
+    why: str  # for the plan
+
+
+def choose_device(
+    config: Config, pattern: Pattern | None = None, workers: int = 1, shared: bool = True
+) -> DeviceChoice:
+    """Choose between CPU and GPU for the workers on this host.
+
+    With ``device="auto"``, GPUs are used if the pattern and the transport support them and every worker can have its
+    own. Raise ConfigError if GPUs were requested but cannot be used.
+
+    Args:
+        workers: The number of workers on this host.
+        shared: Whether all of those workers see the same GPUs. It is False if a launcher assigns one to each.
+    """
+    is_needed = config.device == "cuda" or config.link == "nccl"
+    if config.device == "cpu":
+        return DeviceChoice(torch.device("cpu"), "requested")
+    num = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if is_needed:
+        _check_gpus(config, num, workers, shared)
+        return DeviceChoice(
+            torch.device("cuda"), "requested" if config.device == "cuda" else "auto: link nccl requires GPUs"
+        )
+    why = _why_not_gpu(config, pattern, num, workers, shared)
+    return DeviceChoice(torch.device("cpu" if why or not num else "cuda"), f"auto: {why}" if why else "auto")
+
+
+def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
+    asked = "device=cuda" if config.device == "cuda" else "link=nccl"
+    remedy = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
+    if not num:
+        raise ConfigError(
+            f"{asked} requires a GPU, but {_unused_accelerator() or 'torch sees no GPU here'}. Use {remedy}."
+        )
+    if config.link == "nccl" and not has_nccl():
+        raise ConfigError("--link nccl requires NCCL, but PyTorch was built without it. Use --link gloo or shm.")
+    if shared and num < workers:
+        fewer = f"--nproc-per-node {num}" if config.cluster == "torchrun" else f"--workers {num}"
+        raise ConfigError(
+            f"{asked} needs one GPU for each of the {workers} workers on this machine, but torch sees {_gpus(num)} "
+            f"here. Use {fewer}, or {remedy}."
+        )
+
+
+def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
+    """Return the reason why ``device="auto"`` cannot use this host's GPUs, or "" if it can or the host has none."""
+    if not num:
+        return _unused_accelerator()
+    if pattern is not None and not pattern.capabilities.supports_gpus:
+        return f"{pattern.name} runs only on CPUs"
+    sends_from_host = pattern is not None and pattern.capabilities.sends_from_host
+    if config.link in CPU_ONLY_LINKS and not sends_from_host:
+        return f"link {config.link} supports only CPU tensors"
+    if workers > 1 and config.cluster == "inprocess":
+        return "in-process workers exchange only CPU tensors"
+    if shared and num < workers:
+        return f"torch sees {_gpus(num)} here, but {workers} workers need one each"
+    if workers > 1 and not (sends_from_host or has_nccl()):
+        return "this torch was built without NCCL, which multi-GPU training requires"
+    return ""
+
+
+def _unused_accelerator() -> str:
+    """Describe an accelerator that is present although CUDA is unavailable, or return "" if there is none."""
+    found = torch.accelerator.current_accelerator(check_available=True)
+    if found is not None and found.type != "cuda":
+        return f"the {found.type} accelerator here is unused, because Weft supports only CUDA"
+    if num := torch.cuda.device_count():
+        return f"torch cannot initialize CUDA on the {_gpus(num)} here (run `weft doctor`)"
+    return ""
+
+
+def _gpus(num: int) -> str:
+    return f"{num} GPU{'s' * (num != 1)}"
+
+
+def worker_device(facts: Facts, rank: int) -> torch.device:
+    """Return the device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
+    if facts.device != "cuda":
+        return torch.device(facts.device)
+    place = facts.worker_gpus[rank] if rank < len(facts.worker_gpus) else rank
+    num = torch.cuda.device_count()
+    if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
+        raise ConfigError(
+            f"Worker {rank} needs GPU cuda:{place}, but torch sees {_gpus(num)} on its host. Start at most one worker "
+            "per GPU on each host, or use --device cpu."
+        )
+    device = torch.device("cuda", place % num)
+    torch.cuda.set_device(device)
+    return device
+
+
+def joiner_device(facts: Facts, config: Config, number: int) -> torch.device:
+    """Return the device of a worker that joins a run as its ``number``-th worker, counted from 0.
+
+    In a run on GPUs, workers take the GPUs that they see in turn. Without any, they use the CPU if the device is auto.
+    """
+    num = torch.cuda.device_count() if facts.device == "cuda" and torch.cuda.is_available() else 0
+    if not num and config.device == "cuda":
+        raise ConfigError(
+            "The run was started with --device cuda, but torch sees no GPU here. Join from a machine with a GPU, or "
+            "start the run with --device auto."
+        )
+    if not num:
+        return torch.device("cpu")
+    torch.cuda.set_device(device := torch.device("cuda", number % num))
+    return device
+
+
+def gpu_uuid(rank: int, hosts: Sequence[Sequence[int]]) -> str:
+    """Return the UUID of the GPU that worker ``rank`` would use, or "" without a GPU."""
+    place = next((list(ranks).index(rank) for ranks in hosts if rank in ranks), rank)
+    num = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    return str(torch.cuda.get_device_properties(place % num).uuid) if num else ""

@@ -1,0 +1,148 @@
+"""Flat buffers with a view per parameter, so that an exchange is one collective call."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from weft.codecs.base import Exchanging, Sum
+from weft.comm.link import Link
+from weft.engine.context import Resume
+
+Buckets = Sequence[Sequence[str]]  # parameter names, in sending order
+#: Exchanges in progress, each with the result of its latest request.
+Started = Sequence[tuple[Exchanging, Sequence[Tensor] | None]]
+
+
+def flat_buffer(link: Link, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate a zero-filled flat tensor for collectives on ``link``.
+
+    On the CPU, the link allocates the tensor, so that it can use shared memory.
+    """
+    return link.allocate(numel, dtype) if device.type == "cpu" else torch.zeros(numel, dtype=dtype, device=device)
+
+
+class FlatBuffers:
+    """One flat buffer per dtype, with a view for each parameter, so that an exchange needs only one call.
+
+    The parameters named in ``first`` get separate buffers, which come before the others. ``buckets`` divides the
+    parameters into consecutive groups. The caller may then start the exchange of all but the last one early.
+    """
+
+    def __init__(
+        self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = (), buckets: Buckets = ()
+    ) -> None:
+        self.buffers: list[Tensor] = []
+        self.views: dict[str, Tensor] = {}
+        self.places: dict[str, tuple[int, int]] = {}  # (buffer index, offset) of each parameter
+        self.first = frozenset(first)
+        kinds = {n: (n not in self.first, str(p.dtype)) for n, p in params.items()}
+        for kind in sorted(set(kinds.values())):
+            members = {n: p for n, p in params.items() if kinds[n] == kind}
+            like = next(iter(members.values()))
+            flat = flat_buffer(link, sum(p.numel() for p in members.values()), like.dtype, like.device)
+            self.buffers.append(flat)
+            offset = 0
+            for name, p in members.items():
+                self.views[name] = flat[offset : offset + p.numel()].view(p.shape)
+                self.places[name] = len(self.buffers) - 1, offset
+                offset += p.numel()
+        self.views = {name: self.views[name] for name in params}  # restore the parameter order
+        self.sums = self.buffers  # the tensors that hold the result of an exchange
+        self.buckets = buckets or [list(params)]
+        self.bucket_slices = [self._slices(names) for names in self.buckets]
+
+    def _slices(self, names: Sequence[str]) -> dict[int, Tensor]:
+        """Return the part of each buffer that the consecutive parameters ``names`` cover, by buffer index."""
+        slices = {}
+        for k, buffer in enumerate(self.buffers):
+            if own := [name for name in names if self.places[name][0] == k]:
+                slices[k] = buffer.narrow(0, self.places[own[0]][1], sum(self.views[name].numel() for name in own))
+        return slices
+
+    def copy_from(self, tensors: Mapping[str, Tensor]) -> None:
+        """Fill the buffers from ``tensors``, which must be in the order of ``views``."""
+        torch._foreach_copy_(list(self.views.values()), list(tensors.values()))
+
+    def copy_to(self, tensors: Mapping[str, Tensor]) -> None:
+        """Overwrite ``tensors``, which must be in the order of ``views``."""
+        torch._foreach_copy_(list(tensors.values()), list(self.views.values()))
+
+    def load_views(self, saved: Mapping[str, Tensor]) -> None:
+        """Fill the buffers from a checkpoint, whose tensors may be in any order and on any device."""
+        for name, view in self.views.items():
+            view.copy_(saved[name])
+
+    def by_name(self, flats: Sequence[Tensor]) -> dict[str, Tensor]:
+        """Return per-parameter views of ``flats``, which must have the same layout as ``buffers``."""
+        result = {}
+        for name, view in self.views.items():
+            k, start = self.places[name]
+            result[name] = flats[k][start : start + view.numel()].view(view.shape)
+        return result
+
+    def exchanges(self, bucket: int, number: int) -> list[Exchanging]:
+        """Return the exchanges that sum one bucket over all ranks. The caller performs their requests."""
+
+        def exchange() -> Exchanging:
+            yield Sum(list(self.bucket_slices[bucket].values()))
+
+        return [exchange()]
+
+    def finish(self, link: Link, beside: Sequence[Tensor], number: int, started: Started) -> None:
+        """All-reduce the last bucket and ``beside``, and complete the earlier buckets' exchanges in ``started``."""
+        link.all_reduce([*self.bucket_slices[-1].values(), *beside])
+
+    def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
+        """Sum the buffers over all ranks, together with the extra tensors in ``beside``.
+
+        ``number`` is the index of this exchange, which codecs use to seed their random choices.
+        """
+        self.finish(link, beside, number, ())
+
+    def take_back(self, names: Iterable[str]) -> None:
+        """Add the exchanged values of the parameters ``names`` back to the codec's error feedback.
+
+        Call this for parameters that the optimizer skips in this step, so that their values are sent again later
+        instead of being lost. Without compression, this does nothing.
+        """
+
+    def state(self) -> dict[str, Any]:
+        """Return the state that is identical on all ranks."""
+        return {}
+
+    def own_state(self) -> dict[str, Any]:
+        """Return this rank's local state."""
+        return {}
+
+    def load(self, resume: Resume) -> None: ...
+
+
+def owns_storage(p: Tensor) -> bool:
+    """Return True if ``p`` is contiguous and owns its whole storage."""
+    return p.is_contiguous() and p.untyped_storage().nbytes() == p.numel() * p.element_size()
+
+
+def local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the tensors that are not empty on this worker, with each DTensor replaced by its local shard."""
+    shards = (getattr(t, "_local_tensor", t) for t in tensors)
+    return [t for t in shards if t.numel()]
+
+
+def all_finite(tensors: Iterable[Tensor]) -> bool:
+    """Return True if every element is finite. The sum is checked first, because that is faster."""
+    return all(math.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)
+
+
+def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
+    """Return the parameters whose data can safely be moved into another buffer.
+
+    Such a parameter is contiguous, fills its whole storage, and shares it with no other parameter in ``params``.
+    """
+    places = Counter(p.untyped_storage().data_ptr() for p in params.values() if p.numel())
+    return {n: p for n, p in params.items() if owns_storage(p) and places[p.untyped_storage().data_ptr()] <= 1}

@@ -1,0 +1,329 @@
+"""Weighted averaging of gradients across ranks, normally in a single all-reduce per step.
+
+The all-reduce carries the dense gradients, running buffers such as BatchNorm statistics, and a small float64 tensor
+called the tail. For each parameter, the tail counts the ranks that have a gradient. It also has one row of step
+statistics per rank (see ``NUM_COLUMNS``). Each rank fills in only its own row, so the sum gives every rank all rows.
+The tail is always in host memory, so reading it does not wait for a GPU.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from weft.codecs.spec import NONE, parse
+from weft.comm.link import Link, all_gather_object
+from weft.config import COMMON_PART
+from weft.engine.aspects import NUM_COLUMNS, tail_numel
+from weft.engine.training.compressed_buffers import (
+    STATE,
+    CompressedBuffers,
+    check_momentum,
+    extract_velocity,
+    make_buffers,
+    take_momentum,
+)
+from weft.engine.training.exchange import Exchange, WorkerModel, request_flags
+from weft.engine.training.finite_check import CODEC_ADVICE, GRADIENT_ADVICE, LOSS, MESSAGES
+from weft.engine.training.flat_buffers import Buckets, FlatBuffers, flat_buffer
+from weft.engine.training.running_buffers import fill_lowest
+from weft.engine.update import Dense, Entry, SparseEntry, Update, multiply
+from weft.errors import TaskError
+
+if TYPE_CHECKING:
+    from weft.engine.context import Resume
+    from weft.engine.training.divergence_check import DivergenceCheck
+
+
+class RunningBuffers:
+    """Synchronizes the buffers that a training step changes, such as BatchNorm statistics.
+
+    Floating-point buffers get the weighted mean over ranks, and integer buffers get the maximum.
+    """
+
+    def __init__(
+        self, replica: WorkerModel, link: Link, elsewhere: Collection[str] = (), only: Collection[str] | None = None
+    ) -> None:
+        """Select the buffers to synchronize.
+
+        Args:
+            elsewhere: The buffers that another worker updates. This worker's copies do not contribute.
+            only: If given, only the running buffers with these names are synchronized.
+        """
+        self.link = link
+        synced = {n: b for n, b in replica.running.items() if only is None or n in only}
+        self.count = len(synced)
+        self.floats = [b for b in synced.values() if b.is_floating_point()]
+        self.integers = [b for b in synced.values() if not b.is_floating_point()]
+        self.elsewhere = [b for n, b in synced.items() if n in elsewhere]
+        self.has_examples = True
+        device = replica.ctx.device
+        self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
+
+    def stage(self, scale: float) -> list[Tensor]:
+        """Return the floating-point buffers multiplied by ``scale``, for the caller to include in its all-reduce.
+
+        ``scale`` is this worker's weight in the mean. Call ``finish`` after the all-reduce.
+        """
+        for buffer in self.elsewhere:  # these values are stale, so they must not contribute
+            if buffer.is_floating_point():
+                buffer.zero_()
+            else:
+                fill_lowest(buffer)
+        self.has_examples = scale > 0
+        for staged, buffer in zip(self.staged, self.floats, strict=True):
+            torch.mul(buffer, scale, out=staged)
+        return self.staged
+
+    def finish(self, correction: float) -> None:
+        """Finish the synchronization after the all-reduce. All ranks must call this together.
+
+        The reduced floating-point values are multiplied by ``correction`` and copied into the model's buffers. Integer
+        buffers are reduced in a separate collective.
+        """
+        if self.integers:
+            if not self.has_examples:  # its values are from an earlier step
+                for buffer in self.integers:
+                    fill_lowest(buffer)
+            if (queue := self.link.queue) is None:
+                self.link.all_reduce(self.integers, op="max")
+            else:
+                queue.all_reduce(self.integers, op="max")
+                queue.join()
+        if self.floats:
+            multiply(self.staged, correction)
+            torch._foreach_copy_(self.floats, self.staged)
+
+    def all_reduce(self, scale: float, correction: float) -> None:
+        """Synchronize the buffers in a collective of their own. See ``stage`` and ``finish`` for the arguments."""
+        if staged := self.stage(scale):
+            self.link.all_reduce(staged)
+        self.finish(correction)
+
+
+def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
+    """Start synchronizing the buffers that any worker has just written for the first time, and return their names.
+
+    This is a collective, so all ranks must call it together.
+    """
+    names = sorted({name for announced in all_gather_object(link, list(replica.late_buffers)) for name in announced})
+    add_running_buffers(replica, names)
+    return names
+
+
+def add_running_buffers(replica: WorkerModel, names: Collection[str]) -> None:
+    """Add ``names`` to the synchronized buffers. All workers must pass the same names."""
+    replica.buffers.follow(names)
+    replica.late_buffers = ()
+    synced = {*replica.running, *names}
+    replica.running = {n: b for n, b in replica.model.named_buffers() if n in synced}
+
+
+def zero_weight_error(weight: float, when: str) -> TaskError:
+    return TaskError(
+        f"The task's num_examples added up to {weight:g} over all workers {when}, but the total must be positive. Use "
+        "a larger --batch, or remove the examples for which num_examples is 0 from the training set."
+    )
+
+
+class GradientAllReduce(Exchange):
+    """An exchange that replaces each rank's gradients with their weighted mean over all ranks of ``link``.
+
+    If ``link`` connects only some of the run's workers, ``ranks`` gives their global ranks for error messages.
+    """
+
+    buckets: Buckets = ()
+
+    def __init__(
+        self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE
+    ) -> None:
+        self.replica, self.link = replica, link
+        self.ranks = ranks or range(link.world)
+        self.position = {name: k for k, name in enumerate(replica.names)}
+        self.flat: FlatBuffers | None = None
+        self.compress = compress
+        self.took_momentum = False
+        self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
+        if link.world == 1:
+            return
+        self.flat = self._make_buffers()
+        if compress != NONE:
+            self.writers = range(link.world)
+        self.tail = link.allocate(tail_numel(link.world, len(self.position)), torch.float64)
+        self.rows = self.tail[: link.world * NUM_COLUMNS].view(link.world, NUM_COLUMNS)
+        self.presence = self.tail[link.world * NUM_COLUMNS :]
+        self.running = self._make_running()
+
+    def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
+        return RunningBuffers(self.replica, self.link, only=only)
+
+    def reduce_late_buffers(self, scale: float, correction: float) -> None:
+        """Synchronize buffers that were first written in this step, using an extra all-reduce.
+
+        From the next step on, these buffers are sent with the gradients.
+        """
+        late = self._make_running(sync_late_buffers(self.replica, self.link))
+        late.all_reduce(scale, correction)
+
+    def _make_buffers(self) -> FlatBuffers:
+        replica, compress = self.replica, self.compress
+        dense = {n: p for n, p in replica.params.items() if n not in replica.sparse}
+        momentum = take_momentum(replica) if compress != NONE and parse(compress).takes_momentum else None
+        self.took_momentum = momentum is not None
+        steps = replica.ctx.total_steps
+        return make_buffers(
+            dense, self.link, compress, seed=replica.seed, momentum=momentum, steps=steps, buckets=self.buckets
+        )
+
+    def gradients(self, update: Update) -> Update:
+        if self.finite_check is not None:
+            self.finite_check.observe(update)
+        return self._join(update) if self.link.world > 1 else self._rescale_local(update)
+
+    def _rescale_local(self, update: Update) -> Update:
+        """Validate and rescale the gradients of a group that has only one rank."""
+        replica = self.replica
+        self.agree([request_flags(replica.ctx)])
+        if not update.weight and replica.ctx.world > 1:
+            return update  # workers outside this group may still have examples
+        self._check(replica.report.losses, [update.weight])
+        multiply(update.tensors(), replica.total_examples / update.weight)
+        return update
+
+    def _join(self, update: Update) -> Update:
+        assert self.flat is not None
+        replica, rank = self.replica, self.link.rank
+        if self.took_momentum:
+            check_momentum(replica.optimizer)
+        self._fill_buffers(update)
+        self.tail.zero_()
+        stop = request_flags(replica.ctx)
+        is_global = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
+        late = float(len(replica.late_buffers)) if is_global else 0.0
+        own = (
+            update.weight,
+            replica.report.losses[0],
+            stop,
+            replica.seconds,
+            late,
+            self.divergence_check.own() if self.divergence_check else 0.0,
+        )
+        self.rows[rank] = torch.tensor(own, dtype=torch.float64)
+        touched = self._touched(update)
+        if len(touched) == len(self.position):
+            self.presence.fill_(1.0)
+        elif touched:
+            self.presence[[self.position[n] for n in touched]] = 1.0
+        if self.running.count != len(replica.running):
+            self.running = self._make_running()
+        staged = self.running.stage(replica.local_weight / replica.total_examples)
+
+        self._exchange([*staged, self.tail])
+
+        weights, losses, flags, seconds, late_buffers, sums = self.rows.T.tolist()
+        if self.divergence_check is not None:
+            self.divergence_check.compare(sums)
+        replica.report.losses, replica.report.weights = losses, weights
+        replica.report.skew_s = max(seconds) - seconds[rank]
+        if is_global:
+            replica.rebalance(seconds)
+        self.agree(flags)
+        if not sum(weights) and self.link.world < replica.ctx.world:
+            return Update({}, 0.0, update.version)  # this island got no examples from a short batch
+        self._check(losses, weights)
+        present = self.presence.tolist()
+        if not all(present):
+            self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
+        correction = replica.total_examples / sum(weights)  # 1 unless local batches or the task's counts are uneven
+        multiply(self.flat.sums, correction)  # empty if the exchange keeps no sums on this rank
+        self.running.finish(correction)
+        if any(late_buffers):
+            self.reduce_late_buffers(replica.local_weight / replica.total_examples, correction)
+        return self._combined(update, correction, present)
+
+    def _exchange(self, beside: list[Tensor]) -> None:
+        assert self.flat is not None
+        self.flat.all_reduce(self.link, beside, self.replica.step)
+
+    def _fill_buffers(self, update: Update) -> None:
+        """Copy the gradients into the flat buffers, with zeros for parameters that this rank did not use."""
+        assert self.flat is not None
+        source: list[Tensor] = []
+        target: list[Tensor] = []
+        for name, view in self.flat.views.items():
+            if not self._to_copy(name):
+                continue
+            entry = update.entries.get(name)
+            if entry is None:
+                view.zero_()
+            else:
+                assert isinstance(entry, Dense)
+                source.append(entry.tensor)
+                target.append(view)
+        if target:
+            torch._foreach_copy_(target, source)
+
+    def _touched(self, update: Update) -> Collection[str]:
+        """Return the names of the parameters for which this worker has a gradient."""
+        return update.entries
+
+    def _to_copy(self, name: str) -> bool:
+        """Return True if the gradient of ``name`` is not yet in the flat buffers."""
+        return True
+
+    def _check(self, losses: list[float], weights: list[float]) -> None:
+        if math.isfinite(sum(losses)) and sum(weights) > 0:
+            return
+        if self.finite_check is not None:
+            self.finite_check.verify()
+        step = self.replica.step
+        broken = self.replica.non_finite_parameters()
+        if broken and step > 0:
+            raise TaskError(
+                f"The loss is {losses[0]} at step {step + 1}, because parameters were already non-finite before that "
+                f"step, such as {broken[0]!r}. A gradient of step {step} was probably NaN or infinite. "
+                f"{GRADIENT_ADVICE} {CODEC_ADVICE}"
+            )
+        for rank, loss in zip(self.ranks, losses, strict=True):
+            if not math.isfinite(loss):
+                raise TaskError(MESSAGES[LOSS].format(value=loss, where=f"rank {rank} at step {step + 1}"))
+        if sum(weights) <= 0:
+            raise zero_weight_error(sum(weights), f"at step {step + 1}")
+
+    def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
+        assert self.flat is not None
+        entries: dict[str, Entry] = {}
+        for name, present in zip(self.position, presence, strict=True):
+            if not present:
+                continue
+            if name in self.flat.views:
+                entries[name] = Dense(self.flat.views[name])
+            else:
+                rows = update.entries[name]
+                assert isinstance(rows, SparseEntry)
+                entries[name] = self._gather(rows, correction)
+        return Update(entries, sum(self.replica.report.weights), update.version)
+
+    def state(self) -> dict[str, Any]:
+        return {STATE: state} if self.flat is not None and (state := self.flat.state()) else {}
+
+    def own_state(self) -> dict[str, Any]:
+        return {STATE: self.flat.own_state()} if self.flat is not None else {}
+
+    def load(self, resume: Resume) -> None:
+        if self.flat is None:
+            return
+        self.flat.load(resume)
+        compressed = STATE in resume.parts[COMMON_PART]["exchange"]
+        if isinstance(self.flat, CompressedBuffers) and self.flat.momentum is not None and not compressed:
+            self.flat.begin_with(*extract_velocity(self.replica, self.flat.momentum))
+
+    def _gather(self, rows: SparseEntry, correction: float) -> SparseEntry:
+        indices: Tensor = torch.cat(self.link.all_gather(rows.indices))
+        values = torch.cat(self.link.all_gather(rows.values)) * correction
+        synced = torch.sparse_coo_tensor(indices[None], values, rows.shape, check_invariants=False).coalesce()
+        return SparseEntry(synced.indices()[0], synced.values(), rows.shape)

@@ -1,0 +1,508 @@
+"""The preflight tells a loss that workers cannot join as a mean, and keeps silent about those that they can, or of which nobody can say."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from tests.support.preflight import prepare
+from tests.support.reference import Merging, Odd, Ragged, Regression
+from tests.support.tasks import Masked
+from torch import Tensor, nn
+from torch.utils.data import Dataset, Subset, TensorDataset
+
+import weft
+from weft.engine.facts import Casting
+from weft.engine.preflight.gradient_averaging import gradient_averaging_warning
+from weft.engine.preflight.loss import loss_weighting_warning, min_batch_size
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.batches import BatchLoader
+from weft.errors import Incompatible, TaskError
+from weft.events import read_events
+
+
+class Summed(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(model(batch[0]), batch[1], reduction="sum")
+
+
+class Constant(Regression):
+    def num_examples(self, batch: Any) -> int:
+        return 24
+
+
+class Weighted(Regression):
+    """As a cross entropy with padding, or with weights of classes."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        x, y = batch
+        weights = self.weights(x)
+        return ((model(x) - y).pow(2)[:, 0] * weights).sum() / weights.sum()
+
+    def weights(self, x: Tensor) -> Tensor:
+        return 1 + 5 * (x[:, 0] > 0).float()
+
+
+class WeightedAndTold(Weighted):
+    def num_examples(self, batch: Any) -> float:
+        return float(self.weights(batch[0]).sum())
+
+
+class RareClass(Regression):
+    """One example in a hundred is of the class that weighs more."""
+
+    weight = torch.tensor([1.0, 50.0])
+
+    def model(self) -> nn.Module:
+        return nn.Linear(6, 2)
+
+    def data(self) -> tuple[Any, Any]:
+        x, y = torch.randn(1000, 6), torch.zeros(1000, dtype=torch.long)
+        y[[40, 300]] = 1
+        return TensorDataset(x, y), TensorDataset(x, y)
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.cross_entropy(model(batch[0]), batch[1], self.weight.to(batch[0]))
+
+
+class RareClassTold(RareClass):
+    def num_examples(self, batch: Any) -> float:
+        return float(self.weight[batch[1]].sum())
+
+
+class RareClassInAList(RareClass):
+    def data(self) -> tuple[Any, Any]:
+        train, test = super().data()
+        return list(train), list(test)
+
+
+class RareClassByHand(RareClass):
+    def data(self) -> tuple[Any, Any]:
+        train, test = super().data()
+        return Subset(train, range(30, 900)), test
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        weights = self.weight.to(batch[0])[batch[1]]
+        return (F.cross_entropy(model(batch[0]), batch[1], reduction="none") * weights).sum() / weights.sum()
+
+
+class RareClassByHandInAList(RareClassByHand):
+    """Whose dataset shows no targets."""
+
+    def data(self) -> tuple[Any, Any]:
+        x, y = RareClass.data(self)[0].tensors
+        examples = [{"seen": a, "kind": b} for a, b in zip(x, y, strict=True)]
+        return examples, examples[::9]
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, (batch["seen"], batch["kind"]))
+
+
+class RarelyIgnored(RareClass):
+    """Of two examples one of four targets is missing."""
+
+    def data(self) -> tuple[Any, Any]:
+        train, test = super().data()
+        x, y = train.tensors
+        return TensorDataset(x, torch.stack([torch.zeros_like(y)] * 3 + [-100 * y], 1)), test
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.cross_entropy(model(batch[0])[:, :, None].expand(-1, -1, 4), batch[1])
+
+
+class DividedByExamples(RareClass):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        x, y = batch
+        return F.cross_entropy(model(x), y, self.weight.to(x), reduction="sum") / len(y)
+
+
+class Boxes(Regression):
+    """As losses of detectors: what is nowhere costs something too, and all is divided by the number of boxes."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(model(batch[0]), batch[1], reduction="sum") / max(1, self.num_examples(batch))
+
+    def num_examples(self, batch: Any) -> int:
+        return int((batch[0][:, 0] > 0.5).sum())
+
+
+class Contrastive(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        found = model(batch[0])
+        return F.cross_entropy(-(found - found.T).abs(), torch.arange(len(found)))
+
+
+class Augmented(Regression):
+    """Whose dataset draws what it returns."""
+
+    def data(self) -> tuple[Any, Any]:
+        class Shaken(Dataset[Any]):
+            def __len__(self) -> int:
+                return len(train)
+
+            def __getitem__(self, index: int) -> Any:
+                x, y = train[index]
+                return x + torch.randn(6) + float(np.random.randn()), y
+
+        train, test = super().data()
+        return Shaken(), test
+
+
+class Noisy(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(model(batch[0] + torch.randn_like(batch[0])), batch[1])
+
+
+class Dropping(Regression):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(), nn.Linear(16, 1))
+
+
+class Disturbed(Regression):
+    """Sharpness-aware: the gradient is taken where that of the batch leads."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        x, y = batch
+        loss = F.mse_loss(model(x), y)
+        if not model.training:
+            return loss
+        named = dict(model.named_parameters())
+        grads = torch.autograd.grad(loss, list(named.values()))
+        length = torch.sqrt(sum(g.pow(2).sum() for g in grads))
+        moved = {name: p + 0.05 * g / length for (name, p), g in zip(named.items(), grads, strict=True)}
+        return F.mse_loss(torch.func.functional_call(model, moved, (x,)), y)
+
+
+class Balanced(Regression):
+    """Divided by its own value, so that it is always 1."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        loss = F.mse_loss(model(batch[0]), batch[1])
+        return loss / loss.detach()
+
+
+class Centred(Regression):
+    """Pulls what the model finds towards its mean, which a buffer follows."""
+
+    def model(self) -> nn.Module:
+        model = super().model()
+        model.register_buffer("centre", torch.zeros(1))
+        return model
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        found = model(batch[0])
+        if model.training:
+            model.centre.lerp_(found.detach().mean(0), 0.1)
+        return F.mse_loss(found, batch[1]) + (found - model.centre).pow(2).mean()
+
+
+class Counted(Regression):
+    """Changes what it does with the number of its calls."""
+
+    calls = 0
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        self.calls += 1
+        for p in model.parameters():
+            p.requires_grad_(self.calls < 3)
+        return F.mse_loss(model(batch[0]), batch[1])
+
+
+class Autocast(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        with torch.autocast("cpu", torch.bfloat16):
+            found = model(batch[0])
+        return F.mse_loss(found.float(), batch[1])
+
+
+def told_of_gradients(task: weft.Task) -> str:
+    torch.manual_seed(0)
+    model, (train, _) = task.model(), task.data()
+    attributes = AttributeState(task, model)
+    batch = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
+    task.loss(model, batch(np.arange(4)))
+    changed, before = attributes.places(), [t.clone() for t in model.state_dict().values()]
+    said = gradient_averaging_warning(task, model, batch, len(train), changed)
+    assert all(map(torch.equal, model.state_dict().values(), before))
+    assert all(p.requires_grad and p.grad is None for p in model.parameters())
+    return said
+
+
+@pytest.mark.parametrize("task", [Disturbed(), Balanced(), Centred()], ids=lambda task: type(task).__name__)
+def test_tells_gradients_that_do_not_add_up(task: weft.Task) -> None:
+    assert "is not the mean of its parts' gradients" in told_of_gradients(task)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [Regression(), Autocast(), Augmented(), Noisy(), Dropping(), Counted()],
+    ids=lambda task: type(task).__name__,
+)
+def test_says_nothing_of_gradients_that_do(task: weft.Task) -> None:
+    assert told_of_gradients(task) == ""
+
+
+def test_adapters_are_out_of_the_weights_again_after_it() -> None:
+    task, model = Regression(), nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
+    batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
+    assert gradient_averaging_warning(task, model, batch, 100, []) == ""
+    assert not any(module.merged for module in model.modules() if isinstance(module, Merging))
+
+
+def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -> str:
+    torch.manual_seed(0)
+    train, _ = task.data()
+    if examples is not None:
+        train = Subset(train, range(examples))
+    model = task.model().to(getattr(torch, dtype))
+    before = {n: t.clone() for n, t in model.state_dict().items()}
+    said = loss_weighting_warning(
+        task, model, BatchLoader(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
+    )
+    assert all(torch.equal(t, before[n]) for n, t in model.state_dict().items())
+    assert all(module.training for module in model.modules())
+    return said
+
+
+@pytest.mark.parametrize(
+    ("task", "said"),
+    [
+        (Summed(), "Summed.loss is a sum over the examples"),
+        (Constant(), "its num_examples returns 24 for 3 examples and 24 for 5"),
+        (Weighted(), r"Define num_examples\(self, batch\)"),
+        (RareClass(), r"return that sum \(float\(weight\[targets\].sum"),
+        (RareClassInAList(), r"return that sum \(float\(weight\[targets\].sum"),
+        (RareClassByHandInAList(), r"Define num_examples\(self, batch\)"),
+        (RareClassByHand(), r"Define num_examples\(self, batch\)"),
+        (RarelyIgnored(), r"Define num_examples\(self, batch\)"),
+        (Boxes(), "divide each by the number of examples"),
+        (Contrastive(), "depends on which examples are together in a batch"),
+    ],
+)
+def test_tells_a_loss_that_is_no_mean_over_what_is_counted(task: weft.Task, said: str) -> None:
+    import re
+
+    assert re.search(said, told(task))
+    assert re.search(said, told(task, "float64"))
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        Regression(),
+        WeightedAndTold(),
+        RareClassTold(),
+        DividedByExamples(),
+        Masked(),
+        Augmented(),
+        Noisy(),
+        Dropping(),
+        Odd(),
+        Ragged(),
+    ],
+    ids=lambda task: type(task).__name__,
+)
+def test_says_nothing_of_others(task: weft.Task) -> None:
+    assert told(task) == told(task, "float64") == ""
+
+
+class WeightedWithPenalty(Weighted):
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 1e-4 * model(batch[0]).bfloat16().square().mean().float()
+
+
+class WeightedAndCompiled(Weighted):
+    def model(self):
+        model = super().model()
+        model.compile(backend="eager", fullgraph=True)
+        return model
+
+
+@pytest.mark.parametrize("task", [WeightedWithPenalty, pytest.param(WeightedAndCompiled, marks=pytest.mark.full)])
+def test_a_bfloat16_term_or_compilation_does_not_hide_a_wrong_weighting(task):
+    assert "Define num_examples" in told(task())
+
+
+def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_split():
+    class Sampling(Regression):
+        def loss(self, model, batch):
+            with torch.autocast("cpu", torch.bfloat16):
+                hidden = model[:2](batch[0])
+                output = model[2](hidden + 0.1 * torch.randn_like(hidden))
+            return F.mse_loss(output.float(), batch[1])
+
+    for seed in range(30):
+        torch.manual_seed(seed)
+        task = Sampling()
+        batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
+        assert gradient_averaging_warning(task, task.model(), batch, 100, []) == ""
+
+
+def test_a_few_examples_are_enough() -> None:
+    assert "is a sum over the examples" in told(Summed(), examples=6)
+    assert "Define num_examples" in told(Weighted(), examples=8)
+    for task in (Regression(), WeightedAndTold(), Noisy(), Dropping()):
+        assert told(task, examples=8) == ""
+
+
+@pytest.mark.parametrize(("shape", "fewest"), [((4,), 2), ((4, 5, 5), 1)])
+def test_a_norm_over_the_batch_takes_one_image_and_not_one_row(shape: tuple[int, ...], fewest: int) -> None:
+    class Normed(Regression):
+        def loss(self, model: nn.Module, batch: Any) -> Tensor:
+            return model(batch).pow(2).mean()
+
+    model = nn.BatchNorm2d(4) if len(shape) == 3 else nn.BatchNorm1d(4)
+    assert min_batch_size(Normed(), model, lambda indices: torch.randn(len(np.asarray(indices)), *shape)) == fewest
+    assert int(model.num_batches_tracked) == 0
+
+
+def test_asked_wherever_a_batch_is_cut_also_into_micro_batches() -> None:
+    cut = [weft.AllReduce(accumulate=2), weft.LocalSGD(within=weft.AllReduce(accumulate=2)), weft.Sharded(accumulate=2)]
+    assert all(pattern.workload.splits_batches(1) for pattern in cut)
+    assert weft.Pipeline().workload.splits_batches(2)
+    assert not any(
+        pattern.workload.splits_batches(1) for pattern in (weft.AllReduce(), weft.Sharded(), weft.Federated())
+    )
+
+
+class Counting(Regression):
+    calls = 0
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        self.calls += 1
+        return super().loss(model, batch)
+
+
+@pytest.mark.full
+def test_what_micro_batches_change_several_times_in_a_step_is_told(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
+    with pytest.warns(UserWarning, match="Counting.loss changes self.calls on every call, .* once per micro-batch"):
+        weft.run(Counting(), pattern=weft.AllReduce(accumulate=2), run_dir=tmp_path / "cut", **settings)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        weft.run(Counting(), run_dir=tmp_path / "whole", **settings)
+
+
+class KeptScores(Regression):
+    """The share of positive predictions, of scores that it has kept."""
+
+    def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
+        self.scores = [*getattr(self, "scores", []), model(batch[0])]
+        return {}
+
+    def summarise(self, totals: dict[str, Any]) -> dict[str, Any]:
+        scores, self.scores = torch.cat(self.scores), []
+        return super().summarise(totals) | {"positive": float((scores > 0).double().mean()), "mean": scores.mean()}
+
+
+@pytest.mark.full
+def test_metrics_of_what_each_worker_keeps_are_told(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"cluster": "inprocess", "batch": 16, "steps": 1}
+    with pytest.warns(UserWarning, match="of KeptScores depends on state that evaluate stores in self.scores"):
+        weft.run(KeptScores(), workers=2, run_dir=tmp_path / "two", **settings)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        weft.run(KeptScores(), workers=1, run_dir=tmp_path / "one", **settings)
+
+
+class Scored(Regression):
+    """By the largest error of each batch, or by the mean error."""
+
+    def __init__(self, of_batch: bool) -> None:
+        super().__init__()
+        self.of_batch = of_batch
+
+    def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
+        errors = (model(batch[0]) - batch[1]).abs()
+        return {"error": (errors.max() * len(errors) if self.of_batch else errors.sum(), len(errors))}
+
+
+@pytest.mark.full
+def test_metrics_that_depend_on_how_the_held_out_set_is_cut_are_told(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
+    with pytest.warns(UserWarning, match="The metric 'error' of Scored depends on how the validation set is split"):
+        weft.run(Scored(of_batch=True), run_dir=tmp_path / "largest", **settings)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        weft.run(Scored(of_batch=False), run_dir=tmp_path / "mean", **settings)
+
+
+class ChangedInPlace(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        found = model(batch[0]).exp()
+        mean = found.mean()
+        found += 1
+        return mean + found.mean()
+
+
+class Sharpness(torch.optim.SGD):
+    def step(self, closure: Any = None) -> None:
+        assert closure is not None, "step requires a closure"
+
+
+class NeedsClosure(Regression):
+    def optimizer(self, params: weft.Parameters) -> torch.optim.Optimizer:
+        return Sharpness(params, lr=0.1)
+
+
+class GoesByRate(Regression):
+    def optimizer(self, params: weft.Parameters) -> torch.optim.Optimizer:
+        self.own = super().optimizer(params)
+        return self.own
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, batch) * self.own.param_groups[0]["lr"]
+
+
+class Freezes(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        next(model.parameters()).requires_grad_(False)
+        return super().loss(model, batch)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("task", "pattern", "said"),
+    [
+        (
+            ChangedInPlace(),
+            "allreduce",
+            r"modified by an in-place operation.*\nThe failing operation was called from:\n.*test_loss\.py",
+        ),
+        (NeedsClosure(), "allreduce", "Sharpness, whose step needs a closure"),
+        (GoesByRate(), "ps", r"needs self.own, which its optimizer\(\) or schedule\(\) sets"),
+    ],
+    ids=["in place", "closure", "optimizer attribute"],
+)
+def test_what_cannot_be_trained_so_is_refused_before_training(
+    tmp_path: Path, task: weft.Task, pattern: str, said: str
+) -> None:
+    with pytest.raises((TaskError, Incompatible), match=said):
+        weft.run(task, pattern, "inprocess", workers=2, batch=16, steps=1, run_dir=tmp_path / "run")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "said"),
+    [
+        (weft.Sharded(), "when each worker holds only a shard of it"),
+        (weft.Pipeline(), "but each pipeline stage calls loss several times"),
+    ],
+    ids=["sharded", "pipeline"],
+)
+def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern, said: str) -> None:
+    with pytest.raises((TaskError, Incompatible), match=f"freezes parameter .* training, {said}"):
+        prepare(Freezes(), pattern, 2, batch=16)
+
+
+def test_a_python_program_hears_of_it_and_the_run_keeps_it(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
+    with pytest.warns(UserWarning, match="Summed.loss is a sum over the examples") as caught:
+        weft.run(Summed(), run_dir=tmp_path / "run", **settings)
+    assert [warning.filename for warning in caught] == [__file__], "once, and at the program's own line"
+    told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]
+    assert told == [str(caught[0].message)]
