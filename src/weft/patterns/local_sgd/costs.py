@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from weft.codecs.spec import NONE
@@ -13,17 +11,15 @@ from weft.cost import BytesFor
 from weft.engine.aspects import CostModel, round_header_numel
 from weft.engine.facts import Facts
 from weft.engine.training.compression_plan import CompressionPlan
+from weft.patterns.local_sgd.settings import LocalSGDOptions
 from weft.patterns.model_parallel.device_mesh import DATA, SHARDED
 from weft.plan import LinkPlan
-
-if TYPE_CHECKING:
-    from weft.patterns.local_sgd.pattern import LocalSGD  # noqa: F401
 
 ISLAND = "island"
 ROUNDS = "rounds"  # the group in which overlapped rounds communicate
 
 
-class LocalSGDCosts(CostModel["LocalSGD"]):
+class LocalSGDCosts(CostModel[LocalSGDOptions]):
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
         return self.pattern.rounds(facts, config) / config.total_steps(facts.train_examples)
 

@@ -17,9 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-import msgspec
-
-from weft.codecs.spec import AUTO, NONE, parse, usages
+from weft.codecs.spec import AUTO, NONE, parse
 from weft.comm.link import WORLD
 from weft.engine.aspects import (
     HELD_BACK,
@@ -32,7 +30,7 @@ from weft.engine.aspects import (
     Recovery,
 )
 from weft.engine.facts import Facts
-from weft.engine.pattern import CommGroup, Pattern, Role
+from weft.engine.pattern import CommGroup, Role
 from weft.engine.training.compression_plan import CompressionPlan
 from weft.engine.training.optimizers.outer_optimizer import Outer
 from weft.errors import ConfigError, Incompatible
@@ -40,9 +38,9 @@ from weft.internals.feature import Feature
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.local_sgd.auto import choose_options
 from weft.patterns.local_sgd.costs import ISLAND, ROUNDS, LocalSGDCosts
+from weft.patterns.local_sgd.settings import LocalSGDOptions
 from weft.patterns.model_parallel.device_mesh import DATA
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
     from weft.config import Config
@@ -51,7 +49,7 @@ MIN_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user s
 
 
 @dataclass(frozen=True)
-class LocalSGD(Pattern):
+class LocalSGD(LocalSGDOptions):
     """Local SGD with periodic parameter averaging.
 
     Workers train independently and average their parameters every few steps. This suits slow links and workers of
@@ -98,28 +96,6 @@ class LocalSGD(Pattern):
         "within": (("allreduce", "sharded"), "an island must be synchronous and data-parallel")
     }
 
-    every: int | Literal["epoch", "auto"] = option_field(
-        20, "Number of steps between averaging rounds. auto chooses this and the other options for the measured link."
-    )
-    outer: Outer = option_field(
-        Outer(), "Outer optimizer, applied to the mean parameter delta. Configure it with outer.lr= and so on."
-    )
-    start: int | Literal["lr_drop"] = option_field(
-        0,
-        "All-reduce gradients until this step (post-local SGD). With lr_drop, do so until the learning rate "
-        "falls to half of its peak.",
-    )
-    island: int = option_field(1, "Number of adjacent workers that all-reduce their gradients at every step.")
-    compress: str = option_field(
-        NONE, f"Compression of parameter deltas: none, auto, {', '.join(usages(of_gradients=False))}."
-    )
-    within: Pattern = option_field(
-        AllReduce(), "Pattern used within an island. Configure it with within.clip_norm= and so on."
-    )
-    fragments: int = option_field(1, "Number of parts of the model that are averaged in turn, each once per period.")
-    delay_steps: int = option_field(0, "Apply a round's result this many steps later, and keep training meanwhile.")
-    alpha: float = option_field(0.5, "Weight of a worker's own parameters when a delayed result is applied.")
-
     def __post_init__(self) -> None:
         if self.compress not in (NONE, AUTO):
             spec = parse(self.compress)
@@ -161,53 +137,10 @@ class LocalSGD(Pattern):
                 "a larger number."
             )
 
-    @property
-    def is_sharded(self) -> bool:
-        return isinstance(self.within, Sharded)
-
-    def num_islands(self, workers: int) -> int:
-        """Return the number of islands. Raise ConfigError if the workers do not fill them."""
-        if workers % self.island:
-            raise ConfigError(
-                f"island={self.island} does not divide the number of workers ({workers}), so the workers "
-                "cannot form groups of equal size. Change island or --workers."
-            )
-        return workers // self.island
-
-    def sharded(self, workers: int) -> Sharded:
-        """Return ``within`` with one replica per island, which gives every worker the same shards as this pattern."""
-        assert isinstance(self.within, Sharded)
-        return replace(self.within, replicas=self.num_islands(workers))
-
-    def averaged_part(self, facts: Facts, workers: int) -> tuple[Facts, int]:
-        """Return the facts of the parameters that one worker sends in a round, and how many workers average them."""
-        if not self.is_sharded:
-            return facts, workers
-        split = self.sharded(workers).split(facts, workers)
-        return msgspec.structs.replace(facts, params=[split.held_part(p) for p in facts.params]), split.layout.data
-
-    @property
-    def is_streaming(self) -> bool:
-        return self.fragments > 1 or self.delay_steps > 0
-
-    def fragment_names(self, facts: Facts) -> list[list[str]]:
-        """Deal the parameters, largest first, to the smallest fragment. That spreads each over the model's depth."""
-        names: list[list[str]] = [[] for _ in range(self.fragments)]
-        sizes = [0] * self.fragments
-        for param in sorted((p for p in facts.params if p.trainable), key=lambda p: -p.nbytes):
-            smallest = sizes.index(min(sizes))
-            names[smallest].append(param.name)
-            sizes[smallest] += max(1, param.nbytes)
-        return names
-
     def roles(self, workers: int) -> tuple[Role, ...]:
         holds = "a shard of its island's model" if self.is_sharded else "the full model"
         does = f"holds {holds}, trains on its local batch, averages periodically"
         return (self.worker_role(workers, does),)
-
-    def local_start_step(self, facts: Facts) -> int:
-        """Return the number of synchronous steps before local training starts."""
-        return self.start if self.start != "lr_drop" else facts.optimizer.lr_drop_step or 0
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.local_start_step(facts) >= steps:
@@ -273,22 +206,6 @@ class LocalSGD(Pattern):
             ]
         return result
 
-    def rounds(self, facts: Facts, config: Config) -> int:
-        """Return the number of averaging rounds in the run.
-
-        Workers average after each period and at the end. Without streaming, they also do to validate or save.
-        """
-        total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
-        if self.is_streaming:
-            return -(-(total - self.local_start_step(facts)) // period)
-        asked = [every for every in (config.eval_every, config.save_every or 0) if every]
-        count, step = 0, self.local_start_step(facts)
-        while step < total:
-            due = step + period if self.every != "epoch" else (step // period + 1) * period
-            step = min(due, total, *((step // every + 1) * every for every in asked))
-            count += 1
-        return count
-
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = self.sharded(config.workers).notes(facts, config) if self.is_sharded else []
         if start := self.local_start_step(facts):
@@ -328,12 +245,6 @@ class LocalSGD(Pattern):
                 )
         result.append("Ctrl-C takes effect at the next averaging round. Press it twice to stop immediately.")
         return result
-
-    @property
-    def inner(self) -> AllReduce:
-        """The ``AllReduce`` pattern that is used within an island. This is ``within`` with a narrower type."""
-        assert isinstance(self.within, AllReduce)
-        return self.within
 
     @property
     def costs(self) -> LocalSGDCosts:
