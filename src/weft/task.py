@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass, fields, is_dataclass
-from types import SimpleNamespace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from weft.errors import TaskError
+from weft.batch_size import first_length, recorded_examples
 
 if TYPE_CHECKING:
     import torch
@@ -349,110 +348,3 @@ class Task(ABC):
                 return {"unigram entropy": 3.31}
         """
         return {}
-
-
-KNOWN_GOALS: dict[str, Literal["min", "max"]] = {"accuracy": "max", "loss": "min"}
-
-
-def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
-    """Map each name in ``metrics`` to the direction in which it improves ("min" or "max"), most important first.
-
-    Metrics with no known direction come last and map to "".
-    """
-    goals: dict[str, str] = dict(task.metric_goals)
-    for name, goal in goals.items():
-        if goal not in ("min", "max"):
-            raise TaskError(f"{type(task).__name__}.metric_goals[{name!r}] is {goal!r}. Use 'min' or 'max'.")
-    for name, goal in KNOWN_GOALS.items():
-        goals.setdefault(name, goal)
-    names = list(metrics)
-    for name in names:
-        goals.setdefault(name, "")
-    return {name: goal for name, goal in goals.items() if name in names}
-
-
-#: The attribute of a batch's tensors that holds (number of examples, whether the tensor itself is the batch). On the
-#: tensors, the count survives when a task unpacks and rebuilds the batch, and is freed with them.
-EXAMPLE_COUNT_ATTR = "_weft_made_of"
-#: (reference, number of examples) for batches without tensors, such as texts or graphs, by the batch's id.
-TENSORLESS_BATCHES: dict[int, tuple[Callable[[], Any], int]] = {}
-
-
-def is_tensor(value: Any) -> bool:
-    """Return True if ``value`` looks like a tensor, without importing torch.
-
-    The check uses the type and not the instance, because some dict subclasses accept any attribute name.
-    """
-    return hasattr(type(value), "dim")
-
-
-def container_values(batch: Any) -> Iterable[Any] | None:
-    """Return the values in a mapping, list, tuple, dataclass or namespace. Return None for any other type."""
-    if isinstance(batch, (tuple, list)):
-        return batch
-    if isinstance(batch, Mapping):
-        return batch.values()
-    if is_dataclass(batch) and not isinstance(batch, type):
-        return [getattr(batch, field.name, None) for field in fields(batch)]
-    if isinstance(batch, SimpleNamespace):
-        return vars(batch).values()
-    return None
-
-
-def recorded_examples(batch: Any) -> int | None:
-    """Return the number of examples that Weft recorded when it collated ``batch``.
-
-    Return None if there is no record, for example because the task sliced the batch.
-    """
-    count: int | None
-    if is_tensor(batch):
-        count, is_batch = getattr(batch, EXAMPLE_COUNT_ATTR, (None, False))
-        return count if is_batch else None
-    count = _first_recorded_count(batch)
-    if count is not None:
-        return count
-
-    # Python reuses ids, so check that the record belongs to this object.
-    reference, count = TENSORLESS_BATCHES.get(id(batch), (None, None))
-    if reference is not None and reference() is batch:
-        return count
-    return None
-
-
-def _first_recorded_count(value: Any) -> int | None:
-    """Return the count recorded on the first tensor that has one."""
-    if is_tensor(value):
-        count: int | None = getattr(value, EXAMPLE_COUNT_ATTR, (None, False))[0]
-        return count
-    for part in container_values(value) or ():
-        count = _first_recorded_count(part)
-        if count is not None:
-            return count
-    return None
-
-
-def count_examples(task: Task, batch: Any) -> float:
-    """Call ``task.num_examples`` and convert the result to a float, which can be sent to other processes."""
-    count: Any = task.num_examples(batch)
-    try:
-        return float(count)
-    except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
-        raise TaskError(
-            f"{type(task).__name__}.num_examples returned {count!r}. Return one number, which is how many examples "
-            "or tokens the loss of this batch is averaged over."
-        ) from error
-
-
-def first_length(batch: Any) -> int:
-    """Return the length of the first tensor in a nested batch, or else the length of the container."""
-    if is_tensor(batch):
-        return batch.shape[0] if batch.dim() else 1
-    for child in container_values(batch) or ():
-        if is_tensor(child) or container_values(child) is not None:
-            return first_length(child)
-    if isinstance(batch, Sized):
-        return len(batch)
-    raise TaskError(
-        f"Cannot count the examples in a batch of type {type(batch).__name__}. Define num_examples(self, batch) on "
-        "the task, for example with `return len(batch.x)`."
-    )

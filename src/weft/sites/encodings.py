@@ -20,9 +20,10 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 from torch import nn
 
+from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
 from weft.data.schema import Schema
-from weft.task import Task, is_tensor
+from weft.task import Task
 
 Digests = dict[str, bytes]  # by attribute path
 

@@ -13,6 +13,7 @@ from weft.comm.identity import Identity, read_roster
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.engine.facts import BufferFact, Casting, Facts, FederatedFacts, NoisePlan, ParamFact
+from weft.engine.metric_goals import KNOWN_GOALS, goals_of
 from weft.engine.preflight.data_samples import GOLDEN
 from weft.engine.preflight.model import check_complex, check_lazy, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
@@ -27,7 +28,7 @@ from weft.job.task_digest import MAIN
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated, quorum_of
 from weft.sites.messages import TensorInfo
-from weft.task import KNOWN_GOALS, Parameters, Task, goals_of
+from weft.task import Parameters, Task
 from weft.tasks.identity import identity_of
 
 

@@ -18,7 +18,7 @@ from weft.engine.facts import Facts
 from weft.engine.preflight.data import INFERRED_TYPES
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.trial import preflight
-from weft.engine.training.batches import BatchLoader
+from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.exchange import trainable
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
@@ -50,7 +50,7 @@ from weft.sites.server_model import describe_layers, describe_model
 from weft.sites.site_data import SiteData, load_site_data
 from weft.sites.site_file import SiteFile
 from weft.sites.tensors import pack, unpack
-from weft.task import Parameters, count_examples
+from weft.task import Parameters
 
 CHECKSUM_TOLERANCE = 1e-5  # the same seed can give slightly different values on another processor
 

@@ -32,11 +32,12 @@ from weft.engine.preflight.routers import RouterFinder
 from weft.engine.tolerances import base_tolerance
 from weft.engine.training.attributes.attribute_state import Location
 from weft.engine.training.batch_placement import set_modes
+from weft.engine.training.batches import count_examples
 from weft.engine.training.evaluation import evaluating
 from weft.engine.training.precision import full_precision, without_compilation
 from weft.engine.training.rng_state import random_state
 from weft.engine.training.rounding import rounding_tolerance
-from weft.task import Task, count_examples
+from weft.task import Task
 
 Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import nn
 
+from weft.engine.metric_goals import goals_of
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.engine.preflight.trial_step import snapshot, written
@@ -22,7 +23,7 @@ from weft.engine.training.pictures import has_picture, picture_of
 from weft.engine.training.precision import full_precision
 from weft.engine.training.replica import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible
-from weft.task import Task, goals_of
+from weft.task import Task
 
 TOLERANCE = 0.001  # the relative tolerance of a metric
 

@@ -17,11 +17,11 @@ from weft.engine.preflight.data_samples import sample_of
 from weft.engine.preflight.loss import ROUNDING_EPS, LoadBatch, preserve_model_state, spread_indices
 from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.batch_placement import tensors_in
-from weft.engine.training.batches import BatchLoader
+from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.training.precision import full_precision
 from weft.engine.training.rng_state import cpu_rng_state, generator_state, preserve_host_rng, seed_everything
-from weft.task import Task, count_examples
+from weft.task import Task
 
 PART = 4  # examples in each half of a probe batch
 IGNORE_INDEX = -100  # the target that torch's losses skip

@@ -57,7 +57,7 @@ from weft.engine.preflight.trial_step import describe_moved_parameter, trial_ste
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.preflight.written_parameters import parameter_write_warning
 from weft.engine.training.attributes.attribute_state import abbreviate_names, iterator_warning
-from weft.engine.training.batches import BatchLoader
+from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.devices import choose_device
 from weft.engine.training.gpu_clock import synchronized_time
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
@@ -76,7 +76,7 @@ from weft.engine.training.task_device import assign_device, explaining_device_er
 from weft.errors import Incompatible
 from weft.machine.linux import processor_name
 from weft.machine.resource_limits import memory_left, memory_limits, usable_cores
-from weft.task import Parameters, Task, count_examples
+from weft.task import Parameters, Task
 from weft.utils.run_record import plain_value
 
 

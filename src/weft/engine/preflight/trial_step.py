@@ -24,7 +24,7 @@ from weft.engine.preflight.optimizer import (
 from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.training.attributes.attribute_state import AttributeState, Location
-from weft.engine.training.batches import check_loss
+from weft.engine.training.batches import check_loss, count_examples
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.training.optimizers.optimizer_state import check_state, options_of
 from weft.engine.training.parameters import (
@@ -35,7 +35,7 @@ from weft.engine.training.parameters import (
 from weft.engine.training.rng_state import random_state
 from weft.engine.training.running_buffers import BufferWriteDetector
 from weft.errors import Incompatible, TaskError
-from weft.task import Task, count_examples
+from weft.task import Task
 
 NON_FINITE_LOSS = "on the first batch, before any update"
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
+from weft.batch_size import EXAMPLE_COUNT_ATTR, TENSORLESS_BATCHES, recorded_examples
 from weft.engine.facts import Casting
-from weft.task import EXAMPLE_COUNT_ATTR, TENSORLESS_BATCHES, recorded_examples
 
 MAX_LIST_NAMES = 8  # later list items share the last name, because a list may be as long as the batch
 

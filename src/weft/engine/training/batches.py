@@ -10,12 +10,13 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
+from weft.batch_size import EXAMPLE_COUNT_ATTR
 from weft.data.partition import Indices, Partitioner
 from weft.data.shards import Reader
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import BatchPlacer, item_name, tensors_in
 from weft.errors import TaskError, WeftError
-from weft.task import EXAMPLE_COUNT_ATTR, Task
+from weft.task import Task
 
 SPARE_BATCH_SIZE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
 
@@ -136,6 +137,18 @@ def as_tensors(batch: Any) -> Any:
     if type(batch) in (list, tuple):
         return type(batch)(as_tensors(value) for value in batch)
     return batch
+
+
+def count_examples(task: Task, batch: Any) -> float:
+    """Call ``task.num_examples`` and convert the result to a float, which can be sent to other processes."""
+    count: Any = task.num_examples(batch)
+    try:
+        return float(count)
+    except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
+        raise TaskError(
+            f"{type(task).__name__}.num_examples returned {count!r}. Return one number, which is how many examples "
+            "or tokens the loss of this batch is averaged over."
+        ) from error
 
 
 def check_loss(loss: Any, task: Task) -> None:

@@ -22,13 +22,13 @@ from weft.data.sampler import Draw, Sampler
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
 from weft.engine.context import Context
-from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, groups_of
+from weft.engine.training.batches import SPARE_BATCH_SIZE, BatchLoader, count_examples, groups_of
 from weft.engine.training.loading.keyed_batches import make_batch_loader
 from weft.engine.training.loading.loaders import Loaders
 from weft.engine.training.loading.stream_feed import DividedStreamFeed, StreamFeed
 from weft.engine.training.loading.streams import StreamReader, name_of
 from weft.errors import DataError
-from weft.task import Task, count_examples
+from weft.task import Task
 
 #: Limits for a validation stream, which is read into memory.
 MAX_VALIDATION_EXAMPLES = 200_000

@@ -26,7 +26,7 @@ from weft.engine.training.attributes.attribute_state import AttributeState
 from weft.engine.training.attributes.extra_state import place_extra_state
 from weft.engine.training.attributes.saved_attributes import SavedAttributes
 from weft.engine.training.batch_placement import place_model
-from weft.engine.training.batches import SPARE_BATCH_SIZE, check_loss
+from weft.engine.training.batches import SPARE_BATCH_SIZE, check_loss, count_examples
 from weft.engine.training.block_forward import wrap_blocks
 from weft.engine.training.byzantine import ByzantineWorkers
 from weft.engine.training.collected_gradients import assign_gradients, collect_gradients
@@ -71,7 +71,7 @@ from weft.errors import CheckpointError, DataError, TaskError
 from weft.machine.resource_usage import PeakMemory
 from weft.resilience.checkpoint import check_same_model, materialize
 from weft.resilience.state_broadcast import all_gather_state
-from weft.task import Parameters, Task, count_examples
+from weft.task import Parameters, Task
 
 NULL_CONTEXT: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
 EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations

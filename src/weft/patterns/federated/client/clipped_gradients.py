@@ -20,13 +20,13 @@ from torch.func import vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
-from weft.engine.training.batches import check_loss
+from weft.engine.training.batches import check_loss, count_examples
 from weft.engine.training.evaluation import evaluating
 from weft.engine.training.exchange import trainable
 from weft.engine.training.precision import full_precision
 from weft.engine.update import EPSILON
 from weft.patterns.federated.client.functional import TOLERANCE, substituted
-from weft.task import Task, count_examples
+from weft.task import Task
 
 #: From fastest to slowest. "factored" is "vmap", but derives the gradients of Linear and Conv2d layers from their
 #: inputs and output gradients. It never builds the per-example gradients of Linear weights.

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
-from weft.engine.training.batches import check_loss
+from weft.engine.training.batches import check_loss, count_examples
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.training.rng_state import seed_everything
@@ -21,7 +21,7 @@ from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
-from weft.task import Parameters, Task, count_examples
+from weft.task import Parameters, Task
 
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 

@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
 from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.batches import count_examples
 from weft.engine.training.memory_layout import in_layout_of
 from weft.engine.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.engine.training.precision import full_precision
@@ -31,7 +32,7 @@ from weft.patterns.federated.client.traced_graph import Traced, compiled, simpli
 from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
-from weft.task import Task, count_examples
+from weft.task import Task
 
 PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
 
