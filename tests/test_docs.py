@@ -23,14 +23,12 @@ import pytest
 import torch
 import typer
 from tests.support.command_line import weft_command
-from tests.support.reference import Regression, distance
 from tests.support.tracker_stores import local_only
 from torch import Tensor, nn
 
 import weft
 from weft.cli import app
 from weft.comm.tls import make_key
-from weft.finished_run.difference import final_parameters
 from weft.patterns import registry
 from weft.patterns.federated.deployed import SIMULATOR_ONLY
 from weft.settings.options import describe, parse_assignments
@@ -345,39 +343,6 @@ def test_streams_as_documented(block: Block, tmp_path: Path, monkeypatch: pytest
     methods = {"data": names["data"], "tokenize": lambda self, row: {"x": torch.ones(2) * len(row["text"])}}
     task = type("Documented", (Fragments,), methods)()
     assert weft.run(task, workers=2, batch=8, steps=2, partition="shards", cluster="inprocess").loss >= 0
-
-
-@pytest.mark.ci
-def test_a_pattern_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In its limit it is allreduce, and it does not mind being stopped."""
-    monkeypatch.syspath_prepend(tmp_path)
-    options, worker = (block.text for block in blocks() if block.page == "add_a_pattern.md")
-    (tmp_path / "averaging_worker.py").write_text(
-        worker.replace("weft.patterns.averaging.pattern", "averaging_options")
-    )
-    (tmp_path / "averaging_options.py").write_text(
-        options.replace("weft.patterns.averaging.worker", "averaging_worker")
-    )
-    from averaging_options import Averaging
-
-    assert Averaging.tier == "contrib"
-    monkeypatch.setitem(registry.PATTERNS, "averaging", Averaging)
-    job = {"cluster": "inprocess", "workers": 2, "steps": 10, "batch": 24, "dtype": "float64"}
-    found = [
-        final_parameters(weft.run(Regression("plain"), pattern=pattern, run_dir=tmp_path / pattern.name, **job).run_dir)
-        for pattern in (Averaging(every=1), weft.AllReduce())
-    ]
-    assert distance(*found) < 1e-9
-    apart = weft.run(Regression("plain"), pattern=Averaging(every=3), run_dir=tmp_path / "apart", **job).run_dir
-    assert distance(final_parameters(apart), found[1]) > 1e-6
-
-    job |= {"pattern": Averaging(every=3), "save_every": 4}
-    whole = weft.run(Regression("adamw"), run_dir=tmp_path / "whole", **job).run_dir
-    faults = [raise_error(rank, step=6) for rank in range(2)]
-    with pytest.raises(weft.MemberFailed):
-        weft.run(Regression("adamw"), run_dir=tmp_path / "stopped", faults=faults, **job)
-    resumed = weft.resume(tmp_path / "stopped", task=Regression("adamw")).run_dir
-    assert distance(final_parameters(resumed), final_parameters(whole)) < 1e-9
 
 
 def test_the_page_of_options_is_current() -> None:

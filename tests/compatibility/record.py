@@ -53,6 +53,15 @@ def record_api() -> None:
     Path("api.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
+def record_imports() -> None:
+    """Record the imports that the README, the docs and the examples of the release's checkout show."""
+    root = Path(weft.__file__).parents[2]
+    files = [root / "README.md", *root.glob("docs/*.md"), *root.glob("examples/**/*.py")]
+    lines = {line.strip() for file in files for line in file.read_text().splitlines()}
+    imports = sorted(line for line in lines if line.startswith(("from weft", "import weft.")))
+    Path("imports.txt").write_text("".join(f"{line}\n" for line in imports))
+
+
 def record_runs() -> None:
     for pattern, options in cases.PATTERN_OPTIONS.items():
         start_run(pattern, pattern=pattern, pattern_options=options, **cases.DIGITS_RUN)
@@ -228,6 +237,7 @@ def make_portable(project: Path) -> None:
 
 PARTS: dict[str, Callable[[], None]] = {
     "api": record_api,
+    "imports": record_imports,
     "runs": record_runs,
     "frozen": record_frozen,
     "bucket": record_bucket,

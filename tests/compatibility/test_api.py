@@ -1,5 +1,6 @@
 """Programs and command lines that were written for a release keep working."""
 
+import importlib.util
 import json
 
 import pytest
@@ -29,6 +30,22 @@ def test_the_released_api_is_intact(release, current_api):
     released = json.loads((RELEASES / release / "api.json").read_text())
     breaks = [text for text in find_breaks(released, current_api) if text not in CHANGED_WITHIN_FIRST_VERSION]
     assert not breaks, "\n".join(breaks)
+
+
+@pytest.mark.parametrize("release", releases_with("imports.txt"))
+def test_the_documented_imports_work(release):
+    for line in (RELEASES / release / "imports.txt").read_text().splitlines():
+        if "weft.flower" not in line or importlib.util.find_spec("flwr"):
+            exec(line, {})
+
+
+def test_a_former_import_path_gives_the_same_object():
+    from weft.patterns.training import exchange
+
+    from weft.engine.training.exchange import Exchange
+
+    assert exchange.Exchange is Exchange
+    assert not hasattr(exchange, "Missing")
 
 
 @pytest.mark.parametrize(
