@@ -21,8 +21,8 @@ import weft
 from weft import Gossip
 from weft.errors import Interrupted
 from weft.patterns.gossip.graph import Graph, make_graph
-from weft.patterns.gossip.mixing import Peer
 from weft.patterns.gossip.pair_averaging import PairAveraging
+from weft.patterns.gossip.peer import Peer
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.testing import kill, slow_loading
 

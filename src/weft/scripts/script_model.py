@@ -22,7 +22,7 @@ from weft.engine.training.running_buffers import saved_buffers
 from weft.engine.update import Update
 from weft.errors import Incompatible
 from weft.patterns import registry
-from weft.patterns.gossip.mixing import PeerModel
+from weft.patterns.gossip.peer import PeerModel
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: bool = True) -> Facts:

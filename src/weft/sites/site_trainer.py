@@ -21,10 +21,11 @@ from weft.engine.preflight.trial import preflight
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.exchange import trainable
 from weft.engine.training.loading.keyed_batches import PrivateBatchLoader
+from weft.engine.training.model_state import first_names
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.parameters import ParameterWatcher
-from weft.engine.training.replica import first_names, late_buffer_error
+from weft.engine.training.replica import late_buffer_error
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.running_buffers import ModelBuffers
 from weft.engine.training.task_device import build_model

@@ -13,7 +13,7 @@ from weft.engine.training.optimizers.optimizer_state import (
     mean_state,
     optimizer_state_by_name,
 )
-from weft.engine.training.replica import load_chain
+from weft.engine.training.training_state import load_chain
 from weft.engine.update import Transform, Update
 from weft.errors import CheckpointError
 

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves
 
 from weft.engine.training.activation_memory import SavedBytes
 from weft.engine.training.attributes.attribute_state import PLAIN
-from weft.engine.training.gpu_clock import synchronized_time
+from weft.engine.training.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"
 SEEN = "_weft_seen"  # tensor attribute: a representative has received the tensor

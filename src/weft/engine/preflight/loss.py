@@ -22,9 +22,9 @@ from weft.engine.preflight.mixed_precision import Float32Forward, is_half
 from weft.engine.training.batches import count_examples, targets_of
 from weft.engine.training.evaluation import evaluating
 from weft.engine.training.precision import full_precision, without_compilation
-from weft.engine.training.replica import EVAL_BATCH_FACTOR
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.engine.training.running_buffers import buffer_slots, discard_writes
+from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.task import Task
 
 LoadBatch = Callable[[Indices], Any]  # builds the training batch with the given examples

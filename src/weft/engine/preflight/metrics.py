@@ -21,7 +21,7 @@ from weft.engine.training.batches import BatchLoader
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
 from weft.engine.training.pictures import has_picture, picture_of
 from weft.engine.training.precision import full_precision
-from weft.engine.training.replica import EVAL_BATCH_FACTOR
+from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible
 from weft.task import Task
 

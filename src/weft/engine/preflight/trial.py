@@ -59,7 +59,6 @@ from weft.engine.preflight.written_parameters import parameter_write_warning
 from weft.engine.training.attributes.attribute_state import abbreviate_names, iterator_warning
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.devices import choose_device
-from weft.engine.training.gpu_clock import synchronized_time
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.training.optimizers.hyperparameters import record_hyperparameters
@@ -72,6 +71,7 @@ from weft.engine.training.parameters import (
 )
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.training.running_buffers import BufferWriteDetector
+from weft.engine.training.step_timer import synchronized_time
 from weft.engine.training.task_device import assign_device, explaining_device_errors
 from weft.errors import Incompatible
 from weft.machine.linux import processor_name

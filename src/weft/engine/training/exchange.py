@@ -14,9 +14,11 @@ from weft.engine.training.attributes.saved_attributes import ATTRIBUTES, SavedAt
 from weft.engine.training.collected_gradients import dense
 from weft.engine.training.flat_buffers import all_finite, local_tensors
 from weft.engine.training.running_buffers import ModelBuffers
+from weft.engine.training.step_timer import StepTimer
 from weft.engine.update import Update
 
-STOP, SNAPSHOT = 1, 2
+STOP = 1
+SNAPSHOT = 2
 
 
 def request_flags(ctx: Context) -> float:
@@ -39,11 +41,11 @@ class WorkerModel:
     optimizer_state: Callable[[], dict[str, Any]]
     #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
     background_groups: Collection[str] = ()
-    #: The GPU's latest time between a backward pass and the optimizer step, if it is measured.
-    gpu_exchange_s: float | None = None
 
     def __init__(self, ctx: Context) -> None:
-        self.ctx, self.link, self.seed = ctx, ctx.link, ctx.config.seed
+        self.ctx = ctx
+        self.link = ctx.link
+        self.seed = ctx.config.seed
         self.attributes: SavedAttributes | None = None
         self.step = 0
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
@@ -51,18 +53,24 @@ class WorkerModel:
         self.local_weight = 0.0  # the weight of this worker's local batch
         self.epoch_ended = False
         self.report = StepReport()
-        self.optimizer_step_s = 0.0  # the duration of the last optimizer step
+        self.timer = StepTimer(ctx.spans)
         self.before_last_backward: Callable[[], None] | None = None  # called before a step's final backward pass
         #: Buffers that this worker wrote to for the first time, and has not yet announced to the others.
         self.late_buffers: Sequence[str] = ()
 
     def set_model(self, model: nn.Module, who: str) -> None:
         """Attach ``model``. ``who`` is the name of the task or script, for use in error messages."""
-        self.model, self.params = model, trainable(model)
+        self.model = model
+        self.params = trainable(model)
         self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
         running = {b.name for b in self.ctx.facts.running}
         self.running = {n: b for n, b in model.named_buffers() if n in running}
         self.buffers = ModelBuffers(model, running, who)
+
+    def begin_report(self) -> StepReport:
+        """Start the measurements of a new step."""
+        self.report = StepReport()
+        return self.report
 
     @property
     def names(self) -> Sequence[str]:
@@ -81,7 +89,7 @@ class WorkerModel:
     @property
     def seconds(self) -> float:
         """This worker's busy time since the last exchange, for which the other workers may have to wait."""
-        return self.optimizer_step_s + self.report.data_s + self.report.compute_s
+        return self.timer.optimizer_s + self.report.data_s + self.report.compute_s
 
     def rebalance(self, seconds: Sequence[float]) -> None:
         """Adjust the local batch sizes, given each rank's busy time in this step. The default does nothing.
@@ -110,7 +118,8 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     def agree(self, flags: Sequence[float]) -> None:
         """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""
-        self.stop, self.snapshot = (any(int(flag) & bit for flag in flags) for bit in (STOP, SNAPSHOT))
+        self.stop = any(int(flag) & STOP for flag in flags)
+        self.snapshot = any(int(flag) & SNAPSHOT for flag in flags)
 
     def before_step(self) -> None:
         """Prepare the model for a step, for example by undoing what ``flush`` did to it."""

@@ -53,12 +53,12 @@ class FiniteCheck:
         losses = replica.report.losses
         self._read_total()
         self.step = replica.step + 1
-        self.indices = replica.indices
+        self.indices = replica.data.indices
         if not math.isfinite(losses[0]):
             self._record(LOSS, str(losses[0]))
 
         gradients = local_tensors(update.tensors()) if self.checks_gradients else []
-        if gradients and replica.gpu is not None:
+        if gradients and replica.ctx.device.type == "cuda":
             self.total = torch.nn.utils.get_total_norm(gradients, math.inf).to("cpu", non_blocking=True)
         elif not all_finite(gradients):
             self._record(GRADIENT)

@@ -61,7 +61,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
 
     def evaluate() -> dict[str, float]:
         exchange.flush()
-        metrics = replica.evaluate()
+        metrics = replica.validation.run()
         exchange.check_task("evaluate")
         return metrics
 
@@ -91,7 +91,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     last_memory_step = min(ctx.total_steps, replica.step + MEMORY_STEPS)
     # A split model has its own settings, and in-process workers share the allocator with the user's program.
     tunes_allocator = not ctx.pattern.capabilities.splits_model and ctx.config.cluster != "inprocess"
-    with contextlib.closing(exchange), contextlib.closing(replica.feed.loaders):
+    with contextlib.closing(exchange), contextlib.closing(replica.data.feed.loaders):
         ended = has_ended()
         # The run may have resumed before this step's evaluation, pause or stop.
         if ended or ctx.scoreboard.is_due(replica.step) or 0 < ctx.pause_at == replica.step:
@@ -99,14 +99,14 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
         while not ended:
             meter.begin()
-            report = replica.report = StepReport()
+            report = replica.begin_report()
             exchange.snapshot = False
             exchange.before_step()
             if memory is not None:
                 memory.begin()
 
             if ctx.config.skip_bad_steps and replica.step + 1 in ctx.config.skipped_steps:
-                replica.feed.next()
+                replica.data.feed.next()
                 replica.advance()
             else:
                 # Run forward and backward on the local batch, and exchange the gradients.
@@ -134,7 +134,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
                 reuse_memory_between_steps(ctx.device.type, ctx.config.pattern)
 
             if replica.step == first_step and ctx.run_dir and not ended:
-                replica.check_evaluation()
+                replica.validation.check()
 
             # The runtime may evaluate, save or stop here.
             yield safe_point(report)

@@ -156,7 +156,7 @@ class OverlappedAllReduce(GradientAllReduce):
     def gradients(self, update: Update) -> Update:
         joined = super().gradients(update)
         report, hidden = self.replica.report, self.sender.hidden
-        if self.link.queue is not None and (exposed_s := self.replica.gpu_exchange_s) is not None:
+        if self.link.queue is not None and (exposed_s := self.replica.timer.exchange_s) is not None:
             report.wait_s = min(exposed_s, report.skew_s)
             report.exchange_s = exposed_s - report.wait_s
         report.exchange_s -= hidden.busy_s  # count only the time that delayed the step

@@ -179,8 +179,8 @@ class SharedStepAllReduce(GradientAllReduce):
         for name, state in states.items():
             if name in self.slices:
                 optimizer.state[self.slices[name].param] = slice_state(state, self.slices[name].part)
-        replica.stepped = {n: s.param for n, s in self.slices.items()}
-        replica.optimizer_state = self.optimizer_state
+        self.stepped = {n: s.param for n, s in self.slices.items()}
+        replica.shard_optimizer(self.stepped, self.optimizer_state)
         self.entries: dict[str, Entry] = {n: Dense(s.grad) for n, s in self.slices.items()}
         self.clips = [each for each in replica.chain if isinstance(each, ClipNorm)]
         self.trained = list(replica.params.values())
@@ -247,7 +247,7 @@ class SharedStepAllReduce(GradientAllReduce):
 
         All ranks must call this. Only rank 0 receives the full tensors.
         """
-        own = optimizer_state_by_name(self.replica.optimizer, self.replica.stepped)
+        own = optimizer_state_by_name(self.replica.optimizer, self.stepped)
         descriptions = all_gather_object(
             self.link, {name: describe_state(state) for name, state in own["state"].items()}
         )

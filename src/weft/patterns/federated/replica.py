@@ -16,7 +16,7 @@ server optimizer.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -26,9 +26,12 @@ from weft.data.partition import Indices
 from weft.engine.context import Context
 from weft.engine.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.engine.training.client_data import clients_of, validation_indices
+from weft.engine.training.forward_backward import Precision
 from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_everything
+from weft.engine.training.step_timer import StepTimer
+from weft.engine.training.validation import Validation
 from weft.engine.update import Dense, Update
 from weft.patterns.federated.aggregation import ClientWeights, client_weights
 from weft.patterns.federated.client.client import Client
@@ -51,6 +54,38 @@ from weft.patterns.federated.server import FederatedServer
 from weft.privacy.secure_sum.server import RoundAbandoned
 
 
+def client_examples(ctx: Context, train: Any) -> Sequence[Indices]:
+    clients = cast(Federated, ctx.pattern).clients
+    return clients_of(train, ctx.task, ctx.config, clients, ctx.facts.least_examples)
+
+
+def flip_attackers_labels(ctx: Context, train: Any) -> Any:
+    config = ctx.config
+    if config.attack != LABEL_FLIP:
+        return train
+    examples = client_examples(ctx, train)
+    attackers = ByzantineWorkers(config.attack, config.attackers, len(examples))
+    return attackers.clients_training_set(train, examples)
+
+
+class GlobalValidation(Validation):
+    """Evaluates the global model, and passes its metrics through ``extend``. Every worker takes one part."""
+
+    def __init__(self, extend: Callable[[dict[str, float]], dict[str, float]], *args: Any) -> None:
+        super().__init__(*args)
+        self.extend = extend
+
+    def own_part(self) -> tuple[int, int]:
+        return self.ctx.rank, self.ctx.world
+
+    def run(self) -> dict[str, float]:
+        return self.extend(super().run())
+
+    def draw(self) -> None:
+        if not cast(Federated, self.ctx.pattern).privacy:  # a picture may show training examples
+            super().draw()
+
+
 class FederatedReplica(Replica):
     """A worker's copy of the server model, together with the clients that the worker simulates."""
 
@@ -58,18 +93,16 @@ class FederatedReplica(Replica):
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
-        super().__init__(ctx)
-        # The workers split the validation set.
-        self.data_rank = ctx.rank
-        self.shares = ctx.world
+        super().__init__(ctx, relabel=partial(flip_attackers_labels, ctx))
+        self.timer = StepTimer(ctx.spans)  # a round has no phases that a GPU could time
         facts = ctx.facts
 
         # Assign the examples to clients, and schedule the clients' rounds.
-        examples = self._client_examples(self.train)
+        examples = client_examples(ctx, self.data.dataset)
         num_clients = len(examples)
         validation = validation_indices(
-            self.train,
-            self.test_batches.dataset,
+            self.data.dataset,
+            self.validation.batches.dataset,
             self.task,
             ctx.config,
             pattern.clients,
@@ -156,14 +189,8 @@ class FederatedReplica(Replica):
                 self.corrections,
             ).replies
 
-    def _client_examples(self, train: Any) -> Sequence[Indices]:
-        return clients_of(
-            train,
-            self.task,
-            self.ctx.config,
-            self.pattern.clients,
-            self.ctx.facts.least_examples,
-        )
+    def _make_validation(self, dataset: Any, precision: Precision) -> Validation:
+        return GlobalValidation(self._add_round_metrics, self, dataset, precision, self.data.num_microbatches)
 
     def _make_training(self, global_model: GlobalModel) -> ClientTrainer:
         # PyTorch warns if a scheduler steps before its optimizer, as it does if this worker has no client in a round.
@@ -192,17 +219,9 @@ class FederatedReplica(Replica):
     def _load(self, indices: Indices) -> Any:
         """Load the batch with these indices, and count the time as data loading."""
         started_at = time.perf_counter()
-        batch = self.feed.batch(indices)
+        batch = self.data.feed.batch(indices)
         self.report.data_s += time.perf_counter() - started_at
         return batch
-
-    def _training_set(self, train: Any) -> Any:
-        config = self.ctx.config
-        if config.attack != LABEL_FLIP:
-            return train
-        examples = self._client_examples(train)
-        attackers = ByzantineWorkers(config.attack, config.attackers, len(examples))
-        return attackers.clients_training_set(train, examples)
 
     @torch.no_grad()
     def gradients(self) -> Update:
@@ -228,7 +247,7 @@ class FederatedReplica(Replica):
         # Add the noise for client-level privacy.
         if self.budget is not None and self.pattern.privacy.level == "client":
             self.server.sum.weight = 0.0
-            seed_everything(self.step_seed + self.step)  # a saved generator would identify the last sampled client
+            seed_everything(self.data.seed_for(self.step))  # a saved generator would identify the last sampled client
             if self.ctx.rank == 0:  # the exchange adds up the workers' sums, so only one may contain noise
                 mechanism = mechanism_of(self.budget.plan_of(0))
                 self.server.add_noise(mechanism, len(self.clients))
@@ -307,14 +326,9 @@ class FederatedReplica(Replica):
         if not self.is_abandoned:
             self.server.step()
 
-    def draw(self) -> None:
-        if not self.pattern.privacy:  # a picture may show training examples
-            super().draw()
-
-    def evaluate(self) -> dict[str, float]:
+    def _add_round_metrics(self, metrics: dict[str, float]) -> dict[str, float]:
         if self.budget is not None:
             self.budget.report(precise=True)
-        metrics = super().evaluate()
         if self.ctx.facts.federated.evaluated_clients:
             metrics |= self.evaluation.evaluate(list(metrics))
         stats = self.selection.stats

@@ -21,10 +21,10 @@ from weft.config import COMMON_PART
 from weft.engine.context import Context, Resume, SafePoint
 from weft.engine.training.loop import run, set_up
 from weft.engine.training.optimizers.metric_schedule import MetricSchedule
-from weft.engine.training.replica import replica_state
 from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
-from weft.patterns.gossip.mixing import Mixing, Peer
+from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
+from weft.patterns.gossip.peer import Peer
 from weft.patterns.gossip.worker import make_replica
 from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.resilience.state_broadcast import broadcast_state
@@ -199,7 +199,7 @@ class Membership:
             raise CommError("No peer in the group has a trained model. The run must be restarted.", ())
 
         # New peers copy its state.
-        state = replica_state(previous) if previous is not None else None
+        state = previous.training_state.local() if previous is not None else None
         new = [rank for rank in range(link.world) if steps[rank] < 0]
         if new:
             state = broadcast_state(link, source, state)
@@ -211,7 +211,7 @@ class Membership:
         loaded = previous or self.untrained
         data = None
         if loaded is not None:
-            data = loaded.train, loaded.test_batches.dataset
+            data = loaded.data.dataset, loaded.validation.batches.dataset
         resume = Resume(
             step=step,
             world=link.world,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -15,124 +15,25 @@ from weft.codecs.spec import NONE, parse
 from weft.comm.collectives import as_bytes
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
-from weft.data.sampler import Draw
 from weft.engine.aspects import OWN
 from weft.engine.training.byzantine import ByzantineWorkers
-from weft.engine.training.exchange import PeriodicExchange, WorkerModel
+from weft.engine.training.exchange import PeriodicExchange
 from weft.engine.training.flat_buffers import FlatBuffers, all_finite
 from weft.engine.training.gradient_all_reduce import GradientAllReduce
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.engine.training.optimizers.outer_optimizer import Outer
-from weft.engine.training.pictures import emit_picture, has_picture
-from weft.engine.training.replica import Replica
 from weft.engine.update import Update, multiply
 from weft.errors import CommError, TaskError
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, compressible_names
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
 from weft.patterns.gossip.outer_step import OuterStep
+from weft.patterns.gossip.peer import DISTANCE, SIMULATED, SKIPPED, PeerModel
 from weft.patterns.gossip.robust_mixing import RobustMixing
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
 
 if TYPE_CHECKING:
     from weft.engine.context import Resume
     from weft.patterns.gossip.pattern import Gossip
-
-#: Extra validation metrics: the peers' RMS distance from the mean model relative to its norm, the fraction of skipped
-#: local batches, and the simulated time.
-DISTANCE = "distance"
-SKIPPED = "skipped"
-SIMULATED = "simulated_s"
-
-
-class PeerModel(WorkerModel):
-    """A peer's model, together with the state that gossip training needs.
-
-    During evaluation and checkpointing, the model temporarily holds the mean of all peers, and the peer's local values
-    are kept in ``local_model``. At all other times, ``local_model`` is None.
-    """
-
-    local_model: Mapping[str, Tensor] | None = None
-    #: The metrics from the last global average.
-    global_metrics: Mapping[str, float] = {}
-    #: The run-wide process number of each rank, if the membership can change.
-    members: Sequence[int] = ()
-    #: Until this step, the peer skips its batches to catch up with the others.
-    skip_until = 0
-    skipped_steps = 0.0
-    #: The simulated time spent computing and waiting for messages.
-    clock_s = 0.0
-
-    @property
-    def is_skipping(self) -> bool:
-        return self.step < self.skip_until
-
-    def mixed(self) -> dict[str, Tensor]:
-        """Return the tensors that peers mix: trainable parameters and floating-point running buffers."""
-        params = {name: p.detach() for name, p in self.params.items()}
-        return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
-
-    def integers(self) -> dict[str, Tensor]:
-        """Return the non-floating-point running buffers.
-
-        Evaluation and checkpoints use their maximum over all peers.
-        """
-        return {name: b for name, b in self.running.items() if not b.is_floating_point()}
-
-    @torch.no_grad()
-    def restore_local_model(self) -> None:
-        if self.local_model is not None:
-            tensors = self.mixed() | self.integers()
-            for name, tensor in tensors.items():
-                tensor.copy_(self.local_model.get(name, tensor))  # older checkpoints have no integers
-            self.local_model = None
-
-
-class Peer(PeerModel, Replica):
-    """A gossip peer that trains a ``Task`` in Weft's own loop."""
-
-    why_buffers_fixed = "the buffers that peers mix were determined before training"
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        #: Recorded now, because training may replace modules.
-        self.module_classes = {name: type(module).__name__ for name, module in self.model.named_modules()}
-
-    def gradients(self) -> Update:
-        self.restore_local_model()
-        return super().gradients()
-
-    def _compute(self, draw: Draw) -> tuple[float, float, float]:
-        if self.is_skipping:
-            return 0.0, 0.0, 0.0
-        return super()._compute(draw)
-
-    def step_optimizer(self) -> None:
-        self.clock_s += self.seconds
-        if self.is_skipping:
-            self.skipped_steps += 1
-        else:
-            super().step_optimizer()
-
-    def meta(self) -> dict[str, Any]:
-        return super().meta() | {"peers": [self.skipped_steps, self.global_metrics.get(SIMULATED, 0.0)]}
-
-    def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:
-        super().load(state, meta)
-        self.skipped_steps, self.clock_s = meta.get("peers", (0.0, 0.0))
-
-    def draw(self) -> None:
-        """Emit the task's picture for the report, rendered with this peer's local model instead of the mean model."""
-        if not has_picture(self.task):
-            return
-        tensors = list(self.mixed().values())
-        mean = [tensor.clone() for tensor in tensors]
-        if self.local_model is not None:
-            torch._foreach_copy_(tensors, [self.local_model[name] for name in self.mixed()])
-        emit_picture(self.ctx, self.task, self.model)
-        torch._foreach_copy_(tensors, mean)
-
-    def evaluate(self) -> dict[str, float]:
-        return {**super().evaluate(), **self.global_metrics}
 
 
 class PeerSummary(NamedTuple):

@@ -21,7 +21,8 @@ from torch import Tensor
 from weft.comm.grace_period import GRACE
 from weft.comm.link import timeout_error
 from weft.engine.update import Update
-from weft.patterns.gossip.mixing import Mixing, Peer
+from weft.patterns.gossip.mixing import Mixing
+from weft.patterns.gossip.peer import Peer
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -6,9 +6,10 @@ from weft.engine.context import Context
 from weft.engine.training.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm
-from weft.patterns.gossip.mixing import Mixing, Peer
+from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
+from weft.patterns.gossip.peer import Peer
 
 
 def make_replica(ctx: Context, pattern: Gossip) -> Replica:

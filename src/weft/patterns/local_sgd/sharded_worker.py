@@ -27,6 +27,8 @@ from weft.patterns.model_parallel.replica.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.replica import SplitReplica
+from weft.patterns.model_parallel.replica.sliced_state import SplitModelState
+from weft.patterns.model_parallel.replica.validation import SplitValidation
 from weft.resilience.checkpoint import Slice
 
 
@@ -38,21 +40,29 @@ def make_exchange(replica: SplitReplica, pattern: LocalSGD) -> Exchange:
     return (ShardedStreaming if pattern.is_streaming else ShardedAveraging)(replica, pattern)
 
 
+class IslandModelState(SplitModelState):
+    def load_optimizer(self, state: Mapping[str, Any]) -> None:
+        ctx = self.worker.ctx
+        assert ctx.resume is not None
+        own = island_optimizer(ctx.resume, ctx.rank, self.slices.position.layout.sharded)
+        super().load_optimizer(own or state)
+
+
+class IslandValidation(SplitValidation):
+    @contextmanager
+    def evaluation_mode(self) -> Iterator[None]:
+        with super().evaluation_mode():
+            yield
+        # FSDP would reuse the parameters that are still gathered, although the exchange may change their shards first.
+        for group in fsdp_groups(self.worker.model):
+            group.reshard()
+
+
 class IslandReplica(SplitReplica):
     has_own_optimizer = True
     why_buffers_fixed = "sharded islands determine the buffers to average before training"
-
-    def _load_optimizer(self, state: Mapping[str, Any]) -> None:
-        assert self.ctx.resume is not None
-        super()._load_optimizer(island_optimizer(self.ctx.resume, self.ctx.rank, self.layout.sharded) or state)
-
-    @contextmanager
-    def _evaluation_mode(self) -> Iterator[None]:
-        with super()._evaluation_mode():
-            yield
-        # FSDP would reuse the parameters that are still gathered, although the exchange may change their shards first.
-        for group in fsdp_groups(self.model):
-            group.reshard()
+    model_state_class = IslandModelState
+    validation_class = IslandValidation
 
 
 class ShardedRounds(PeriodicAveraging):

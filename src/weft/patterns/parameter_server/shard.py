@@ -22,13 +22,13 @@ from weft.engine.training.attributes.extra_state import tensors_of
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.exchange import trainable
 from weft.engine.training.flat_buffers import all_finite
+from weft.engine.training.model_state import first_names, retie_weights
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.engine.training.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.training.optimizers.metric_schedule import make_schedule
 from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.engine.training.parameter_replacement import replaced_parameters
-from weft.engine.training.replica import first_names, retie_weights
 from weft.engine.training.rng_state import optimizer_step_rng, seed_everything
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer

@@ -13,7 +13,7 @@ from typing import cast
 
 import torch
 
-from weft.engine.context import Context, SafePoint, StepReport
+from weft.engine.context import Context, SafePoint
 from weft.engine.training.flat_buffers import movable
 from weft.engine.training.loop import MEMORY_STEPS
 from weft.engine.update import Dense, Update
@@ -182,7 +182,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 # An evaluation has no gradients. Its metrics are sent with the next request.
                 if isinstance(order, m.EvaluateOrder):
                     with changed.during("evaluate", step):
-                        totals = replica.evaluate_part(order.part, order.parts)
+                        totals = replica.validation.evaluate_part(order.part, order.parts)
                     result = EvaluationResult(
                         number=order.number,
                         part=order.part,
@@ -191,7 +191,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     continue
 
                 # Compute the gradients of the local batch.
-                replica.report = report = StepReport()
+                report = replica.begin_report()
                 if memory is not None:
                     memory.begin()
                 with changed.during("loss", order.batch + 1):

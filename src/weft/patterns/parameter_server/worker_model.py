@@ -15,6 +15,7 @@ from weft.data.seeding import key_int
 from weft.engine.context import Context
 from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state
 from weft.engine.training.data_feed import Feed, Split, make_feed
+from weft.engine.training.forward_backward import ForwardBackward, Precision
 from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import seed_everything
 from weft.engine.update import Update
@@ -74,6 +75,20 @@ class LocalBatchFeeds:
             feed.load_stream_state(self.ctx.resume.parts[COMMON_PART].get("stream"))
 
 
+class WorkerPasses(ForwardBackward):
+    def loss(self, batch: Any) -> Tensor:
+        try:
+            return super().loss(batch)
+        except AttributeError as error:
+            if error.obj is not self.task:
+                raise
+            who = type(self.task).__name__
+            raise TaskError(
+                f"{who}.loss needs self.{error.name}, which is not set on workers, because only servers call "
+                "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
+            ) from error
+
+
 class WorkerReplica(Replica):
     """A replica whose parameters are held and updated by the servers."""
 
@@ -87,7 +102,7 @@ class WorkerReplica(Replica):
         if ctx.resume is not None:  # servers only send tensors
             saved = ctx.resume.parts[COMMON_PART].get("model", {})
             load_extra_state(self.model, place_extra_state(self.model, saved, ctx.device))
-        self.feeds = LocalBatchFeeds(ctx, self.train, self._pieces)
+        self.feeds = LocalBatchFeeds(ctx, self.data.dataset, self.data.split)
         self.global_batch_size = 0
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
@@ -97,24 +112,16 @@ class WorkerReplica(Replica):
     def _make_schedule(self) -> None:
         return None
 
-    def _loss(self, batch: Any) -> Tensor:
-        try:
-            return super()._loss(batch)
-        except AttributeError as error:
-            if error.obj is not self.task:
-                raise
-            who = type(self.task).__name__
-            raise TaskError(
-                f"{who}.loss needs self.{error.name}, which is not set on workers, because only servers call "
-                "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
-            ) from error
+    def _make_passes(self, precision: Precision) -> ForwardBackward:
+        return WorkerPasses(self, self.data, precision)
 
     def local_gradients(self, batch: int, share: int) -> Update:
         """Compute the gradient contribution of local batch ``share`` of global batch ``batch``."""
         seed_everything(key_int(self.seed, "share", batch, share))
         feed, draw = self.feeds.at(batch, share)
-        self.feed, self.global_batch_size = cast(Feed, FixedDrawFeed(feed, draw)), draw.total
-        self.step, self.data_rank, self.step_seed = batch, share, key_int(self.seed, "step", share) >> 1
+        self.data.assign(cast(Feed, FixedDrawFeed(feed, draw)), share)
+        self.global_batch_size = draw.total
+        self.step = batch
         return self.gradients()
 
 

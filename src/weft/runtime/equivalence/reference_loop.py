@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 
 import numpy as np
 import torch
@@ -22,7 +23,6 @@ from weft.engine.training.devices import worker_device
 from weft.engine.training.exchange import trainable
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer
 from weft.engine.training.optimizers.metric_schedule import make_schedule
-from weft.engine.training.replica import NULL_CONTEXT, split_microbatches
 from weft.engine.training.rng_state import (
     host_rng_state,
     optimizer_step_rng,
@@ -33,6 +33,7 @@ from weft.engine.training.rng_state import (
     set_host_rng_state,
 )
 from weft.engine.training.task_device import assign_device, build_model
+from weft.engine.training.training_data import split_microbatches
 from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
@@ -167,7 +168,7 @@ class ReferenceLoop:
         batch, weight = weighted_batch(self.feeds[0], indices, self.task, self.least)
         if weighted and not weight:
             return 0.0, 0.0
-        with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else NULL_CONTEXT:
+        with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else nullcontext():
             loss = compute(lambda: self.task.loss(self.model, batch))
         loss.backward(gradient=torch.full_like(loss, weight if weighted else 1.0))
         return loss.item(), weight
@@ -195,7 +196,7 @@ class ReferenceLoop:
             for gradient in found if scale < 1 else ():
                 gradient *= scale
         before = {name: p.detach().to("cpu", copy=True) for name, p in self.params.items()}
-        with optimizer_step_rng(self.seed, self.step) if self.step_draws else NULL_CONTEXT:
+        with optimizer_step_rng(self.seed, self.step) if self.step_draws else nullcontext():
             self.optimizer.step()
         # An infinite element, such as a mask in a bias, does not move.
         moves = (before[name].sub_(p.detach().cpu()).nan_to_num_(0.0) for name, p in self.params.items())

@@ -15,9 +15,10 @@ from weft.data.seeding import keyed
 from weft.engine.facts import Facts
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
 from weft.engine.training.optimizers.optimizer_state import options_of
-from weft.engine.training.replica import EVAL_BATCH_FACTOR, Replica
+from weft.engine.training.replica import Replica
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.engine.training.running_buffers import ModelBuffers, discard_writes
+from weft.engine.training.validation import EVAL_BATCH_FACTOR
 from weft.patterns.federated.client.client import Client
 from weft.patterns.federated.client.local_training import ClientTrainer
 from weft.patterns.federated.client.personalization import PersonalModels
@@ -111,7 +112,9 @@ class ClientEvaluation:
     def _evaluate_model(self, client: int) -> MetricTotals:
         """Evaluate the worker's current model on the client's validation examples."""
         replica, examples = self.replica, self.validation[client]
-        return evaluate_examples(self.training, replica.ctx.facts, replica.buffers, replica.test_batches, examples)
+        return evaluate_examples(
+            self.training, replica.ctx.facts, replica.buffers, replica.validation.batches, examples
+        )
 
     def _personalize_model(self, client: int) -> bool:
         """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""

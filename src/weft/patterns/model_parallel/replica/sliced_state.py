@@ -15,6 +15,8 @@ from torch.distributed.tensor import DTensor
 from weft.comm.link import all_gather_object
 from weft.engine.facts import ParamFact
 from weft.engine.training.attributes.extra_state import load_extra_state, place_extra_state, tensors_of
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.model_state import ModelState, retie_weights
 from weft.engine.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
@@ -162,3 +164,24 @@ def _sharded_like(state: Tensor, param: Tensor) -> Tensor:
     if isinstance(state, DTensor) and state.placements != getattr(param, "placements", None):
         return distributed_like(full_tensor(state), param).clone()
     return state
+
+
+class SplitModelState(ModelState):
+    """The tensors of a model of which this worker holds only some stages and shards."""
+
+    def __init__(self, worker: WorkerModel, names: Mapping[str, str], slices: SlicedState) -> None:
+        super().__init__(worker, names)
+        self.slices = slices
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self.slices.of_model(self.worker.model, self.first_names)
+        return retie_weights(state, self.first_names)
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        self.slices.load_model(self.worker.model, state)
+
+    def load_optimizer(self, state: Mapping[str, Any]) -> None:
+        self.slices.load_optimizer(self.worker.optimizer, self.worker.params, state)
+
+    def broadcast(self) -> None:
+        """Do nothing, because partitioning already gave all workers the same values."""

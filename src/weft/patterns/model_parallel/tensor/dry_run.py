@@ -23,8 +23,8 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.training.activation_memory import SavedBytes
 from weft.engine.training.blocks import find_blocks
 from weft.engine.training.evaluation import evaluating
-from weft.engine.training.gpu_clock import synchronized_time
-from weft.engine.training.replica import first_names
+from weft.engine.training.model_state import first_names
+from weft.engine.training.step_timer import synchronized_time
 from weft.errors import CommError, Incompatible
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies

@@ -1,0 +1,114 @@
+"""The forward and backward passes of one local batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from weft.data.partition import Indices
+from weft.engine.training.batches import check_loss
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.running_buffers import discard_writes
+from weft.engine.training.training_data import TrainingData
+from weft.errors import DataError
+
+Precision = Callable[[], AbstractContextManager[Any]]
+
+
+class LocalLoss(NamedTuple):
+    """The loss summed over a local batch, and the batch's weight from ``Task.num_examples``."""
+
+    total: float
+    weight: float
+
+
+class ForwardBackward:
+    """Accumulates the gradients of a local batch in ``grad``, one micro-batch at a time.
+
+    Args:
+        precision: Returns the context for a forward pass, such as autocast.
+    """
+
+    def __init__(self, worker: WorkerModel, data: TrainingData, precision: Precision) -> None:
+        self.worker = worker
+        self.task = worker.ctx.task
+        self.data = data
+        self.precision = precision
+
+    def run(self, indices: Indices) -> LocalLoss:
+        """Scale each micro-batch's gradients by its fraction of the step's ``total_examples``."""
+        worker = self.worker
+        timer = worker.timer
+        microbatches = self.data.split(indices)
+        last = max(0, sum(len(each) > 0 for each in microbatches) - 1)  # the empty ones come last
+        results = []
+        for number, microbatch in enumerate(microbatches):
+            with timer.phase("data"):
+                batch, weight = self.data.load(microbatch)
+            if not weight and not self.data.needs_filler:
+                continue
+
+            with timer.phase("forward"):
+                loss = self._forward(batch, weight)
+                results.append((timer.fetch(loss), weight, microbatch))
+
+            with timer.phase("backward"):
+                if number == last and worker.before_last_backward is not None:
+                    worker.before_last_backward()
+                backward_scaled(loss, weight / worker.total_examples)
+
+        # Read the losses only now, because that waits for a GPU.
+        timer.wait()
+        total = 0.0
+        total_weight = 0.0
+        for fetched, weight, microbatch in results:
+            value = fetched.item()
+            total += value * weight
+            total_weight += weight
+            if math.isfinite(value):
+                continue
+            if microbatch is microbatches[-1]:
+                self.check_inputs(value, batch)
+            else:
+                reloaded, _ = self.data.load(microbatch)
+                self.check_inputs(value, reloaded)
+        return LocalLoss(total, total_weight)
+
+    def _forward(self, batch: Any, weight: float) -> Tensor:
+        with self.precision():
+            loss = self.loss(batch) if weight else self.filler_loss(batch)
+        check_loss(loss, self.task)
+        return loss
+
+    def loss(self, batch: Any) -> Tensor:
+        return self.task.loss(self.worker.model, batch)
+
+    def filler_loss(self, batch: Any) -> Tensor:
+        """Compute the loss of a filler batch without changing running buffers such as BatchNorm statistics."""
+        with discard_writes(self.worker.buffers.running_places):
+            return self.loss(batch)
+
+    def check_inputs(self, loss: float, batch: Any) -> None:
+        """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
+        if self.worker.non_finite_parameters():
+            return
+        problem = self.data.feed.missing(batch)
+        if not problem:
+            return
+        ctx = self.worker.ctx
+        step = self.worker.step + 1
+        if ctx.pattern.recovery.skips_bad_steps:
+            problem += f"\nRank {ctx.rank} had the training examples {self.data.indices.tolist()}."
+        raise DataError(f"The loss is {loss} at step {step}: {problem}").at_bad_step(step, ctx.rank)
+
+
+def backward_scaled(loss: Tensor, scale: float) -> None:
+    if scale == 1.0:
+        loss.backward()
+    else:
+        loss.backward(gradient=torch.full_like(loss, scale))

@@ -1,0 +1,55 @@
+"""Reads and writes a model's tensors by name, so that any pattern or layout can load them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from weft.engine.training.attributes.extra_state import place_extra_state
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.resilience.checkpoint import materialize
+
+
+class ModelState:
+    """The tensors of a model that one worker holds in full, and those of its optimizer.
+
+    Args:
+        names: The result of ``first_names`` for the model, before it was wrapped or split.
+    """
+
+    def __init__(self, worker: WorkerModel, names: Mapping[str, str]) -> None:
+        self.worker = worker
+        self.first_names = names
+
+    def state_dict(self) -> dict[str, Any]:
+        return retie_weights(self.worker.model.state_dict(), self.first_names)
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        model = self.worker.model
+        placed = place_extra_state(model, materialize(state), self.worker.ctx.device)
+        model.load_state_dict(placed)
+
+    def load_optimizer(self, state: Mapping[str, Any]) -> None:
+        load_optimizer_state_by_name(self.worker.optimizer, self.worker.params, state)
+
+    def broadcast(self) -> None:
+        """Copy rank 0's model to all ranks, in case the task initializes it differently despite the shared seed."""
+        model = self.worker.model
+        tensors = [*model.parameters(), *model.buffers()]
+        self.worker.link.broadcast([tensor.detach() for tensor in tensors])
+
+
+def first_names(model: nn.Module) -> dict[str, str]:
+    """Map each parameter and buffer name to its canonical name, which for tied tensors is the first one."""
+    parameters = model.named_parameters(remove_duplicate=False)
+    buffers = model.named_buffers(remove_duplicate=False)
+    first: dict[int, str] = {}
+    return {name: first.setdefault(id(tensor), name) for name, tensor in [*parameters, *buffers]}
+
+
+def retie_weights(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
+    """Return ``state`` with all names of a tied tensor pointing to one object. ``first`` is from ``first_names``."""
+    return {name: state[first.get(name, name)] for name in state}

@@ -1,0 +1,156 @@
+"""Evaluation of a worker's model on its part of the validation set."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.engine.training.batches import SPARE_BATCH_SIZE
+from weft.engine.training.data_feed import as_indexable, report_once
+from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating
+from weft.engine.training.exchange import WorkerModel
+from weft.engine.training.forward_backward import Precision
+from weft.engine.training.loading.keyed_batches import make_batch_loader
+from weft.engine.training.loading.loaders import Loaders
+from weft.engine.training.pictures import emit_picture
+from weft.engine.training.rng_state import preserve_host_rng, seed_torch
+from weft.engine.training.running_buffers import discard_writes
+
+EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
+
+#: The sum and the count of each metric.
+MetricSums = Mapping[str, tuple[Tensor, float]]
+
+
+class Validation:
+    """Computes the validation metrics. The workers divide the validation set as they divide a global batch.
+
+    Args:
+        num_microbatches: The number of micro-batches in a local batch, from which the batch size follows.
+    """
+
+    #: Whether all ranks must evaluate the same number of batches.
+    needs_filler = False
+
+    def __init__(self, worker: WorkerModel, dataset: Any, precision: Precision, num_microbatches: int) -> None:
+        ctx = worker.ctx
+        self.worker = worker
+        self.ctx = ctx
+        self.precision = precision
+        self.dataset = as_indexable(dataset, ctx.facts.indexes.get("held-out"), partial(report_once, ctx))
+        self.batches = make_batch_loader(self.dataset, ctx, "validation")
+        self._loaders = Loaders(ctx, "validation", validation=self.dataset, collate=ctx.task.collate)
+        self._size = len(self.dataset)
+
+        self._part, self._num_parts = self.own_part()
+        microbatch_size = math.ceil(ctx.config.batch / self._num_parts / num_microbatches)
+        self._batch_size = max(1, EVAL_BATCH_FACTOR * microbatch_size)
+
+    def own_part(self) -> tuple[int, int]:
+        """Return which part of the validation set this rank evaluates, and the number of parts."""
+        ctx = self.ctx
+        workload = ctx.pattern.workload
+        return workload.local_batch_of(ctx.rank, ctx.world), workload.num_local_batches(ctx.world)
+
+    @preserve_host_rng()
+    def run(self) -> dict[str, float]:
+        """Return the validation metrics. All ranks call this together and get the same values."""
+        link = self.worker.link
+        link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
+        totals = self.evaluate_part(self._part, self._num_parts)
+        totals.join(link, self.ctx.device)
+        self.draw()
+        return totals.summary()
+
+    def check(self) -> None:
+        """Check early that evaluation works. All ranks call this after their first step."""
+
+    def draw(self) -> None:
+        """Emit the task's picture for the report."""
+        if self.ctx.rank == 0:
+            emit_picture(self.ctx, self.ctx.task, self.worker.model)
+
+    def evaluate_part(self, part: int, num_parts: int) -> MetricTotals:
+        """Split the validation set into ``num_parts`` parts, and return the metric totals of one of them."""
+        totals = MetricTotals(self.ctx.task, self.ctx.facts.sums)
+        index_batches = self._divide(part, num_parts)
+        filler = self.filler_indices()
+        batches = self._load([indices if len(indices) else filler for indices in index_batches])
+        with self.evaluation_mode(), contextlib.closing(self._loaders):
+            for indices, batch in zip(index_batches, batches, strict=True):
+                with self.precision():
+                    sums = self.evaluate_batch(batch)
+                if len(indices):
+                    totals.add(sums)
+        return totals
+
+    def evaluate_batch(self, batch: Any) -> MetricSums:
+        return evaluate_batch(self.ctx.task, self.worker.model, batch)
+
+    def filler_indices(self) -> Indices:
+        return np.arange(min(SPARE_BATCH_SIZE, self._size))
+
+    @contextlib.contextmanager
+    def evaluation_mode(self) -> Iterator[None]:
+        """Switch to eval mode with the same seed on all ranks, and discard any writes to running buffers."""
+        ctx = self.ctx
+        worker = self.worker
+        seed_torch(key_int(worker.seed, "evaluate"))
+        optimizer = None
+        if ctx.pattern.capabilities.supports_optimizer_modes:
+            optimizer = worker.optimizer
+        with (
+            discard_writes(worker.buffers.running_places),
+            evaluating(worker.model, ctx.facts.evaluates_with_gradients, optimizer),
+        ):
+            yield
+
+    def _divide(self, part: int, num_parts: int) -> list[Indices]:
+        """Return the indices of each batch of one part. An empty batch stands for a filler."""
+        size = self._size
+        min_batch = self.ctx.facts.least_examples  # BatchNorm without running statistics needs them in eval mode too
+        num_parts = min(num_parts, max(1, size // min_batch))
+
+        # Select the part's examples. Files are read in order, so their parts are contiguous.
+        if part >= num_parts:
+            indices = np.arange(0)
+        elif "held-out" in self.ctx.facts.indexes:
+            indices = np.arange(size * part // num_parts, size * (part + 1) // num_parts)
+        else:
+            indices = np.arange(part, size, num_parts)
+
+        # A remainder that is too small stays in the last batch.
+        boundaries = range(self._batch_size, len(indices) - min_batch + 1, self._batch_size)
+        batches = np.split(indices, boundaries)
+        if not (self.needs_filler and size):
+            return batches if len(indices) else []
+        longest_part = math.ceil(size / num_parts)
+        num_fillers = math.ceil(longest_part / self._batch_size) - len(batches)
+        return batches + [indices[:0]] * num_fillers
+
+    def _load(self, index_batches: list[Indices]) -> Iterator[Any]:
+        """Yield the batches, which loader processes prepare if that is faster."""
+        batches = self.batches
+        if batches.tensors is not None or len(index_batches) == 1:
+            yield from map(batches, index_batches)
+            return
+        loads = [partial(batches.load, indices) for indices in index_batches]
+
+        def upcoming(is_own: Callable[[int], bool]) -> Iterator[tuple[int, Callable[[], Any]]]:
+            return ((later, loads[later]) for later in range(number, len(loads)) if is_own(later))
+
+        loaders = self._loaders
+        loaders.lanes = len(loads)
+        loaders.begin_measurement()
+        for number, indices in enumerate(index_batches):
+            loaders.step()
+            loaded = loaders.take(number, number, loads[number], upcoming)
+            yield batches(indices, loaded)

@@ -1,0 +1,139 @@
+"""The forward and backward passes of a split model, with or without pipeline stages."""
+
+from __future__ import annotations
+
+import math
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+
+from weft.data.partition import Indices
+from weft.data.seeding import key_int
+from weft.engine.training.forward_backward import ForwardBackward, LocalLoss
+from weft.errors import TaskError
+from weft.patterns.model_parallel.device_mesh import PIPELINE
+from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
+from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor
+from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog
+from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
+from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
+
+if TYPE_CHECKING:
+    from weft.engine.context import Context
+
+
+class SplitPasses(ForwardBackward):
+    """The passes of a sharded or tensor-parallel model."""
+
+    def __init__(self, position: MeshPosition, gather_log: GatherLog, *args: Any) -> None:
+        super().__init__(*args)
+        self.position = position
+        self.gather_log = gather_log
+
+    def run(self, indices: Indices) -> LocalLoss:
+        loss = super().run(indices)
+        self._complete_partial_gradients()
+        return loss
+
+    def _complete_partial_gradients(self) -> None:
+        """Reduce the partial sums that torch leaves for parameters between a column- and a row-parallel layer."""
+        for p in self.worker.params.values():
+            if not isinstance(p.grad, DTensor):
+                continue
+            if not isinstance(p, DTensor):  # the dry run did not use this parameter
+                p.grad = full_tensor(p.grad)
+            elif p.grad.placements != p.placements:
+                p.grad = p.grad.redistribute(placements=p.placements)
+
+    def loss(self, batch: Any) -> Tensor:
+        loss: Tensor = full_tensor(super().loss(batch))
+        if self.position.layout.sharded > 1 and loss.requires_grad:
+            # FSDP finalizes with the backward pass that first registers its callback. That must be the outermost one,
+            # not the one of a reentrant checkpoint.
+            root = cast(FSDPModule, self.worker.model)._get_fsdp_state()
+            loss.register_hook(lambda grad: root._register_root_post_backward_final_callback())
+        self.gather_log.counting = True
+        return loss
+
+    def filler_loss(self, batch: Any) -> Tensor:
+        loss = super().filler_loss(batch)
+        self.gather_log.counting = False
+        return loss
+
+
+class PipelinePasses(SplitPasses):
+    """The passes of a model whose stages are on different workers."""
+
+    def __init__(self, pipeline: PipelineExecutor, *args: Any) -> None:
+        super().__init__(*args)
+        self.pipeline = pipeline
+        pipeline.before_forward = self._check_frozen
+        parameters = self.worker.model.named_parameters()
+        self._shared_by_stages = [p for name, p in parameters if len(self.position.holders(name)) > 1]
+
+    def run(self, indices: Indices) -> LocalLoss:
+        worker = self.worker
+
+        # Load all micro-batches first, because the schedule interleaves them.
+        batches = []
+        weights = []
+        with worker.timer.phase("data"):
+            for microbatch in self.data.split(indices):
+                batch, weight = self.data.load(microbatch)
+                batches.append(batch)
+                weights.append(weight)
+
+        # Run the schedule.
+        with worker.timer.phase("pipeline"):
+            losses = self.pipeline.step(
+                batches,
+                shares=[weight / worker.total_examples for weight in weights],
+                seed=key_int(worker.seed, "step", self.data.local_batch, worker.step) >> 1,
+                precision=self.precision,
+            )
+        self._check_frozen()
+        for loss, batch in zip(losses, batches, strict=True):
+            if not math.isfinite(loss):
+                self.check_inputs(loss, batch)
+
+        self._complete_partial_gradients()
+        self._sum_shared_gradients()
+        total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
+        return LocalLoss(total, sum(weights))
+
+    def _check_frozen(self) -> None:
+        """Raise TaskError if the task froze a parameter during training.
+
+        A pipeline calls ``loss`` several times per step, so a task that counts those calls would freeze the parameter
+        at the wrong step.
+        """
+        for name, p in self.worker.params.items():
+            if not p.requires_grad:
+                raise TaskError(
+                    f"{type(self.task).__name__} freezes parameter {name!r} during training. Pipeline parallelism does "
+                    "not support this, because it calls loss() several times per step and the parameter could be "
+                    "frozen at the wrong step. Freeze it in model() for the whole run, or use --pattern allreduce."
+                )
+
+    def _sum_shared_gradients(self) -> None:
+        """All-reduce the gradients of parameters that are shared by stages on different workers."""
+        for p in self._shared_by_stages:
+            if p.requires_grad:
+                if p.grad is None:
+                    grad = torch.zeros_like(local(p), device=self.worker.ctx.device)
+                else:
+                    grad = local(p.grad)
+                self.position.link_on(PIPELINE).all_reduce([grad])
+                if not p.is_meta and p.grad is None:
+                    p.grad = placed_like(grad, p)
+
+
+def tensor_parallel(position: MeshPosition, ctx: Context) -> AbstractContextManager[Any]:
+    """Return the context for the forward and backward passes of a tensor-parallel model."""
+    if position.layout.tensor == 1:
+        return nullcontext()
+    return tensor_parallel_context(ctx.facts.tensor)
