@@ -23,12 +23,12 @@ from torch import nn
 from weft.batch_size import is_tensor
 from weft.comm.identity import Identity, Party
 from weft.data.schema import Schema
+from weft.engine.training.traversal import ENCODING_LIMITS, Traversal, children
 from weft.task import Task
 
 Digests = dict[str, bytes]  # by attribute path
 
 DIGEST_BYTES = 16
-MAX_DEPTH = 3
 #: The names of attributes that describe a machine, and of lists that identify records.
 MACHINE_NAME = re.compile(r"(\b|_)(path|file|dir|folder|root|device|version|training)s?$", re.IGNORECASE)
 RECORDS_NAME = re.compile(r"(\b|_)(ids|texts)$")
@@ -51,13 +51,14 @@ def digest_encodings(task: Task, model: nn.Module, datasets: Collection[Any] = (
     roots = {f"self.{name}": value for name, value in attributes_of(task).items()}
     roots |= getattr(sys.modules.get(type(task).__module__), "__dict__", {})
     roots |= zip(("train_set", "validation_set"), datasets)
-    found: dict[str, object] = {}
-    for path, value in roots.items():
-        found.update(_search(path, value, [*sizes, sum(sizes)], is_model=False))
+    found = dict(_search(roots, [*sizes, sum(sizes)], is_model=False))
     for path, module in model.named_modules(prefix="model"):
-        for name, value in vars(module).items():
-            if module is model or value is not getattr(model, "config", None):  # all layers share it
-                found.update(_search(f"{path}.{name}", value, (), is_model=True))
+        settings = {
+            f"{path}.{name}": value
+            for name, value in vars(module).items()
+            if module is model or value is not getattr(model, "config", None)  # all layers share it
+        }
+        found.update(_search(settings, (), is_model=True))
 
     # What client_of reads says who owns the records, so it always differs.
     local = [task.local_attributes] if isinstance(task.local_attributes, str) else [*task.local_attributes]
@@ -80,22 +81,24 @@ def is_tokenizer(value: object) -> bool:
     return hasattr(type(value), "get_vocab")
 
 
-def _search(
-    path: str, value: Any, sizes: Collection[int], is_model: bool, depth: int = 0
-) -> Iterator[tuple[str, object]]:
-    """Yield the encodings in ``value`` and its attributes. Paths never contain dict keys, which could be data."""
-    is_internal = path.rpartition(".")[2].startswith("_" if depth or is_model else "__")
-    if is_internal or MACHINE_NAME.search(path) or isinstance(value, type | ModuleType | nn.Module):
-        return
-    if is_model and isinstance(value, int | float | str):
-        yield path, value if isinstance(value, str) else float(value)
-        return
-    encoding = _as_encoding(path, value, sizes)
-    if encoding:
-        yield path, encoding
-    elif depth < MAX_DEPTH:
-        for name, child in getattr(value, "__dict__", {}).items():
-            yield from _search(f"{path}.{name}", child, sizes, is_model, depth + 1)
+def _search(roots: Mapping[str, Any], sizes: Collection[int], is_model: bool) -> Iterator[tuple[str, object]]:
+    """Yield the encodings in ``roots`` and their attributes. Paths never contain dict keys, which could be data."""
+    # An object is reported under each of its paths, because another site may not share it between them.
+    traversal = Traversal(roots, ENCODING_LIMITS, depth_first=True, identity=lambda node: node.keys)
+    for node in traversal:
+        path = node.path
+        value = node.value
+        is_internal = path.rpartition(".")[2].startswith("_" if node.depth or is_model else "__")
+        if is_internal or MACHINE_NAME.search(path) or isinstance(value, type | ModuleType | nn.Module):
+            continue
+        if is_model and isinstance(value, int | float | str):
+            yield path, value if isinstance(value, str) else float(value)
+            continue
+        encoding = _as_encoding(path, value, sizes)
+        if encoding:
+            yield path, encoding
+        elif hasattr(value, "__dict__"):
+            traversal.enter(node, children(value, vars))
 
 
 def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) -> object:
@@ -119,7 +122,7 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
         for numbers, names, kinds in ((value.values(), value, (str, Integral)), (value, value.values(), (str,))):
             if _is_numbering(numbers) and all(isinstance(name, kinds) for name in names):
                 return sorted(zip(map(int, numbers), map(str, names)))
-        children: Iterable[tuple[object, object]] = value.items()
+        items: Iterable[tuple[object, object]] = value.items()
     elif is_array and path.endswith(("classes_", "categories_")):  # scikit-learn's, which may be numbers
         return value.tolist()
     elif all(isinstance(item, str) for item in value):
@@ -128,11 +131,11 @@ def _as_encoding(path: str, value: Any, sizes: Collection[int], depth: int = 0) 
             return None
         return list(map(str, value))
     else:
-        children = enumerate(value)
+        items = enumerate(value)
 
     # One encoding per column
     columns = {}
-    for key, child in children:
+    for key, child in items:
         columns[str(key)] = _as_encoding(path, child, sizes, depth + 1)
         if not columns[str(key)]:
             return None

@@ -17,7 +17,8 @@ from tests.support.reference import Regression
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
-from weft.engine.training.attributes.attribute_state import LARGE, SAMPLES, AttributeState, sampled
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.fingerprints import LARGE, SAMPLES, sampled
 from weft.resilience.checkpoint.state import decode, encode
 
 

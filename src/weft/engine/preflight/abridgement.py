@@ -18,7 +18,7 @@ from torch._C._autograd import _get_sequence_nr
 from torch.utils._pytree import tree_flatten, tree_leaves
 
 from weft.engine.training.activation_memory import SavedBytes
-from weft.engine.training.attributes.attribute_state import PLAIN
+from weft.engine.training.object_parts import PLAIN
 from weft.engine.training.step_timer import synchronized_time
 
 ATTRIBUTE = "_weft_abridgement"

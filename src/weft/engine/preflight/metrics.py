@@ -16,7 +16,8 @@ from weft.engine.metric_goals import goals_of
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import MAX_PROBE, preserve_model_state
 from weft.engine.preflight.trial_step import snapshot, written
-from weft.engine.training.attributes.attribute_state import AttributeState, abbreviate_names
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batches import BatchLoader
 from weft.engine.training.evaluation import MetricTotals, evaluate_batch, evaluating, first_evaluation
 from weft.engine.training.pictures import has_picture, picture_of

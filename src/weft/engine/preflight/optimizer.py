@@ -13,14 +13,11 @@ from torch import nn
 
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.loss import preserve_model_state
-from weft.engine.training.attributes.attribute_state import (
-    AttributeState,
-    fingerprint,
-    omitted_state_warning,
-    unsavable_state_warning,
-)
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
 from weft.engine.training.evaluation import has_modes
+from weft.engine.training.fingerprints import fingerprint
 from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer, build_optimizer
 from weft.engine.training.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.training.optimizers.optimizer_state import custom_entries, inner_optimizers
@@ -253,7 +250,7 @@ class StepSideEffects:
         self.kind = type(optimizer).__name__
         self.attributes = AttributeState(task, model, optimizer)
         self.others = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if n not in stepped}
-        self.before = {n: fingerprint(t) for n, t in self.others.items()}
+        self.before = {n: fingerprint(t, quick=True) for n, t in self.others.items()}
 
     def check(self, pattern: Pattern) -> None:
         """Raise Incompatible if the step wrote to something that ``pattern`` cannot keep consistent across workers."""
@@ -269,7 +266,7 @@ class StepSideEffects:
     def _written(self, frozen: bool) -> Iterator[str]:
         for name, tensor in self.others.items():
             is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
-            if is_frozen is frozen and fingerprint(tensor) != self.before[name]:
+            if is_frozen is frozen and fingerprint(tensor, quick=True) != self.before[name]:
                 yield f"{name!r} of the model"
 
 

@@ -10,7 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.pattern import Pattern
-from weft.engine.training.attributes.attribute_state import AttributeState, abbreviate_names, checksum
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.attributes.state_warnings import abbreviate_names
+from weft.engine.training.fingerprints import checksum, sampled
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible
 from weft.task import Task
@@ -69,7 +71,7 @@ class StepInputs:
             self._set(values, grads)
             seed_everything(0)
             self.optimizer.step()
-            return [checksum(p) for p in self.stepped.values()]
+            return [checksum(sampled(p.detach())) for p in self.stepped.values()]
 
         def loss_of(some: Any) -> Callable[[], Any]:
             return lambda: self.task.loss(self.model, some)

@@ -56,7 +56,7 @@ from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.preflight.written_parameters import parameter_write_warning
-from weft.engine.training.attributes.attribute_state import abbreviate_names, iterator_warning
+from weft.engine.training.attributes.state_warnings import abbreviate_names, iterator_warning
 from weft.engine.training.batches import BatchLoader, count_examples
 from weft.engine.training.devices import choose_device
 from weft.engine.training.optimizers.combined_optimizer import build_optimizer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
@@ -11,7 +10,6 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from weft.comm.collectives import as_bytes
 from weft.engine.facts import SideEffects
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
@@ -25,6 +23,7 @@ from weft.engine.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
 from weft.engine.training.attributes.attribute_state import AttributeState, Location
 from weft.engine.training.batches import check_loss, count_examples
+from weft.engine.training.fingerprints import checksum
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.training.optimizers.optimizer_state import check_state, options_of
 from weft.engine.training.parameters import (
@@ -135,7 +134,7 @@ def trial_step(
     for n, (p, version, pointer) in frozen.items():
         if current.get(n) is not p or p._version != version or p.data_ptr() != pointer:
             written_params.append(n)
-    changed_params = [n for n in written_params if n not in used or full_checksum(params[n]) != before[n][1]]
+    changed_params = [n for n in written_params if n not in used or checksum(params[n]) != before[n][1]]
 
     if changed_option:  # StepInputs will repeat the step with the same gradients
         stepper.in_parts = False
@@ -235,13 +234,9 @@ class RejectAutogradGrad(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def full_checksum(tensor: Tensor) -> int:
-    return zlib.crc32(as_bytes(tensor.detach().to_dense().cpu().contiguous()))
-
-
 def snapshot(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, int]]:
     """Return the version counter and the checksum of each tensor."""
-    return {n: (t._version, full_checksum(t)) for n, t in tensors.items()}
+    return {n: (t._version, checksum(t)) for n, t in tensors.items()}
 
 
 def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, int]]) -> list[str]:
@@ -250,4 +245,4 @@ def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, int]]
     A write that leaves the values unchanged is also detected, unless it went through ``.data``, which bypasses the
     version counter.
     """
-    return [n for n, t in tensors.items() if n in before and (t._version, full_checksum(t)) != before[n]]
+    return [n for n, t in tensors.items() if n in before and (t._version, checksum(t)) != before[n]]

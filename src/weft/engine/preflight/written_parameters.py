@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from weft.engine.training.attributes.attribute_state import abbreviate_names
+from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.rng_state import seed_everything
 from weft.task import Task
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.checkpoint import checkpoint
 
-from weft.engine.training.attributes.attribute_state import PLAIN
 from weft.engine.training.blocks import find_blocks
+from weft.engine.training.object_parts import PLAIN
 from weft.engine.training.rng_state import preserve_host_rng
 from weft.internals.versions import is_older
 from weft.task import Task

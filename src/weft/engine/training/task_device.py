@@ -12,9 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.facts import Casting
-from weft.engine.training.attributes.attribute_state import MAX_ITEMS, abbreviate_names
-from weft.engine.training.attributes.object_parts import children_of
+from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.batch_placement import place_model, tensors_in
+from weft.engine.training.object_parts import children_of
+from weft.engine.training.traversal import MAX_ITEMS
 from weft.task import DEVICE_ATTR, Task
 
 MAX_DEPTH = 3  # of nested lists, tuples and dicts in an attribute

@@ -23,10 +23,9 @@ from weft.engine.facts import Casting, ShardingFacts, summarize_names
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.model import ModelBuilder, restored_on_error
 from weft.engine.preflight.trial_step import NON_FINITE_LOSS
-from weft.engine.training.attributes.attribute_state import PLAIN
-from weft.engine.training.attributes.object_parts import hooks_of
 from weft.engine.training.batch_placement import place_model
 from weft.engine.training.blocks import find_blocks, with_own_parameters
+from weft.engine.training.object_parts import PLAIN, hooks_of
 from weft.engine.training.parameters import check_not_compiled, hooked_parameter
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import Incompatible, WeftError

@@ -18,8 +18,8 @@ from weft.engine.aspects import INNER
 from weft.engine.checkpoint_conversion import drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.pattern import dropped_state
-from weft.engine.training.attributes.attribute_state import abbreviate_names
 from weft.engine.training.attributes.extra_state import place_extra_state
+from weft.engine.training.attributes.state_warnings import abbreviate_names
 from weft.engine.training.huggingface_meta import huggingface_meta
 from weft.engine.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,

@@ -17,8 +17,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from weft.engine.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
+from weft.engine.training.object_parts import COLLECTIONS, SEQUENCES, children_of, refill, set_child
 from weft.engine.training.rng_state import GENERATORS, generator_state, set_generator_state
+from weft.engine.training.traversal import ATOMS, MAX_ITEMS, SCRIPT_LIMITS, Traversal, children
 from weft.scripts.checksums import checksum_of_samples
 from weft.scripts.hints import is_script_file
 
@@ -26,8 +27,8 @@ Keys = tuple[Any, ...]  # the attribute names and item keys that lead from an ob
 
 SCALARS = (type(None), bool, int, float, str, np.bool_, np.integer, np.floating)
 FOUND_ANYWAY = (Optimizer, LRScheduler, torch.amp.GradScaler)  # checkpoints include these automatically
-#: Searches go this deep, and skip longer containers, which hold data.
-MAX_DEPTH, MAX_ITEMS = 4, 1000
+OPAQUE = (*ATOMS, Optimizer, Path, type, ModuleType, FunctionType, MethodType)
+MAX_DEPTH = SCRIPT_LIMITS.depth
 
 
 def script_frames() -> Iterator[FrameType]:
@@ -39,30 +40,37 @@ def script_frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def search(root: Any, is_leaf: Callable[[Any], bool], depth: int = MAX_DEPTH) -> Iterator[tuple[Keys, Any]]:
-    """Search ``root`` breadth-first, and yield ``(path, value)`` for each nested value that satisfies ``is_leaf``."""
-    queue, seen = deque[tuple[Keys, Any]]([((), root)]), {id(root)}
-    while queue:
-        keys, value = queue.popleft()
+def search(
+    root: Any,
+    is_leaf: Callable[[Any], bool],
+    depth: float = MAX_DEPTH,
+    skip: Callable[[Any], bool] = lambda _: False,
+) -> Iterator[tuple[Keys, Any]]:
+    """Search ``root`` breadth-first, and yield ``(path, value)`` for each nested value that satisfies ``is_leaf``.
+
+    Values that satisfy ``skip`` are neither yielded nor searched.
+    """
+    traversal = Traversal({"": root}, SCRIPT_LIMITS._replace(depth=depth))
+    for node in traversal:
+        value = node.value
         try:
-            is_found = bool(keys) and is_leaf(value)
-            is_opened = not is_found and len(keys) < depth and _is_searched(value)
-            parts = list(children_of(value).items()) if is_opened else []
+            if traversal.has_seen(node) or skip(value):
+                continue
+            if not (node.depth and is_leaf(value)):
+                if _is_searched(type(value)):
+                    traversal.enter(node, children(value))
+                continue
         except Exception:  # the script may hold any object, such as a dead proxy, and that must not end the run
             continue
-        if is_found:
-            yield keys, value
-        for key, part in parts:
-            if id(part) not in seen or issubclass(type(part), SCALARS):
-                seen.add(id(part))
-                queue.append(((*keys, key), part))
+        if not issubclass(type(value), SCALARS):  # equal scalars may be one object, but are separate state
+            traversal.expand(node)
+        yield node.keys[1:], value
 
 
-def _is_searched(value: Any) -> bool:
-    if issubclass(type(value), (*MAPPINGS, *SEQUENCES)):
-        return len(value) <= MAX_ITEMS
-    opaque = (*SCALARS, Tensor, np.ndarray, Optimizer, Path, type, ModuleType, FunctionType, MethodType)
-    return not issubclass(type(value), opaque) and not type(value).__module__.startswith(("weft.", "logging"))
+def _is_searched(kind: type) -> bool:
+    if issubclass(kind, COLLECTIONS):
+        return True
+    return not issubclass(kind, OPAQUE) and not kind.__module__.startswith(("weft.", "logging"))
 
 
 def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
@@ -74,10 +82,8 @@ def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
     for frame in script_frames():
         variables = frame.f_globals | dict(frame.f_locals) | variables
     variables = {name: value for name, value in variables.items() if not name.startswith("__")}
-    found = search(
-        SimpleNamespace(**variables), lambda value: isinstance(value, Dataset | DataLoader) or is_leaf(value)
-    )
-    return {".".join(map(str, keys)): value for keys, value in found if not isinstance(value, Dataset | DataLoader)}
+    found = search(SimpleNamespace(**variables), is_leaf, skip=lambda value: isinstance(value, Dataset | DataLoader))
+    return {".".join(map(str, keys)): value for keys, value in found}
 
 
 def is_generator(value: Any) -> bool:
@@ -86,10 +92,11 @@ def is_generator(value: Any) -> bool:
 
 def script_generators() -> list[Any]:
     """Return the random generators among the script's variables and the globals of its own modules."""
-    modules = [vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType]
-    own = [names for names in modules if is_script_file(names.get("__file__") or "<frozen ")]
-    of_modules = [value for names in own for value in list(names.values()) if issubclass(type(value), GENERATORS)]
-    return list(dict.fromkeys(filter(is_generator, [*script_variables(is_generator).values(), *of_modules])))
+    found = list(script_variables(is_generator).values())
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and is_script_file(vars(module).get("__file__") or "<frozen "):
+            found += [value for value in list(vars(module).values()) if issubclass(type(value), GENERATORS)]
+    return list(dict.fromkeys(filter(is_generator, found)))
 
 
 class SamplerState:
@@ -110,12 +117,8 @@ class SamplerState:
         def is_data(value: Any) -> bool:
             return value is self.loader.dataset or isinstance(value, Dataset | nn.Module)
 
-        found = search([self.batch_sampler], lambda value: is_data(value) or self._is_leaf(value), MAX_DEPTH + 2)
-        return {
-            tuple(map(plain, keys)): _saved(value)
-            for keys, value in found
-            if not is_data(value) and all(isinstance(key, SCALARS) for key in keys)
-        }
+        found = search([self.batch_sampler], self._is_leaf, MAX_DEPTH + 2, skip=is_data)
+        return {plain(keys): _saved(value) for keys, value in found if all(isinstance(key, SCALARS) for key in keys)}
 
     def changes(self) -> list[tuple[Keys, Any]]:
         """Return ``(path, value)`` for each sampler attribute that has changed since the loader was prepared."""
@@ -134,14 +137,18 @@ class SamplerState:
 
 
 def _is_plain(value: Any) -> bool:
-    return all(map(_is_plain, value)) if type(value) in (list, tuple) else isinstance(value, SCALARS)
+    if type(value) in (list, tuple):
+        return all(map(_is_plain, value))
+    return isinstance(value, SCALARS)
 
 
 def plain(value: Any) -> Any:
     """Convert NumPy scalars to Python scalars, including those nested in lists and tuples."""
     if type(value) in (list, tuple):
         return type(value)(map(plain, value))
-    return value.item() if isinstance(value, np.generic) else value
+    if isinstance(value, np.generic):
+        return value.item()
+    return value
 
 
 def _saved(value: Any) -> Any:
@@ -150,8 +157,10 @@ def _saved(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return {"array": torch.tensor(value.copy())} if value.dtype.kind in "biuf" else None
     if isinstance(value, list | deque | set):
-        return [plain(each) for each in value]
-    return value.detach().clone() if isinstance(value, Tensor) else plain(value)
+        return plain(list(value))
+    if isinstance(value, Tensor):
+        return value.detach().clone()
+    return plain(value)
 
 
 def _restore(holder: Any, key: Any, saved: Any) -> None:
@@ -172,8 +181,7 @@ def _restore(holder: Any, key: Any, saved: Any) -> None:
             return
         saved = saved.clone() if isinstance(saved, Tensor) else saved.copy()
     if isinstance(saved, list) and isinstance(value, list | deque | set):
-        value.clear()
-        value.update(saved) if isinstance(value, set) else value.extend(plain(saved))
+        refill(value, plain(saved))
     elif isinstance(holder, list):
         holder[key : key + 1] = [saved]
     elif not isinstance(holder, SEQUENCES):
@@ -196,10 +204,8 @@ class UnsavedState:
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        self._layouts = [
-            [tensor.shape for tensor in tensors]
-            for tensors in (model.parameters(), (p for p in model.parameters() if p.requires_grad))
-        ]
+        self._all_shapes = [p.shape for p in model.parameters()]
+        self._trained_shapes = [p.shape for p in model.parameters() if p.requires_grad]
         self._first_seen: dict[int | str, str] = {}  # fingerprints, by the id of a value and by its name
 
     def _is_state(self, value: Any) -> bool:
@@ -208,8 +214,12 @@ class UnsavedState:
             if not all(isinstance(each, Tensor) for each in tensors):
                 return False
             shapes = [each.shape for each in tensors]
-            return shapes in self._layouts or (isinstance(value, dict) and self._has_parameter_names(value))
-        return is_generator(value) or (hasattr(type(value), "state_dict") and not isinstance(value, FOUND_ANYWAY))
+            if shapes in (self._all_shapes, self._trained_shapes):
+                return True
+            return isinstance(value, dict) and self._has_parameter_names(value)
+        if is_generator(value):
+            return True
+        return hasattr(type(value), "state_dict") and not isinstance(value, FOUND_ANYWAY)
 
     def _has_parameter_names(self, value: Mapping[Any, Any]) -> bool:
         return all(name in value for name, p in self.model.named_parameters() if p.requires_grad)
@@ -233,9 +243,11 @@ class UnsavedState:
         for name, value in script_variables(self._is_state).items():
             if id(value) in known or name.rpartition(".")[2] in values:
                 continue
-            if (now := self._fingerprint(value, known, pointers)) is None:
+            now = self._fingerprint(value, known, pointers)
+            if now is None:
                 continue
-            if self._first_seen.setdefault(name, self._first_seen.setdefault(id(value), now)) != now:
+            first = self._first_seen.setdefault(id(value), now)
+            if self._first_seen.setdefault(name, first) != now:
                 changed.append(name)
         return changed
 

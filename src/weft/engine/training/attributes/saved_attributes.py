@@ -6,11 +6,8 @@ from typing import Any
 
 from weft.config import COMMON_PART, part_of
 from weft.engine.context import Context, Resume
-from weft.engine.training.attributes.attribute_state import (
-    AttributeState,
-    reset_state_warning,
-    unsavable_state_warning,
-)
+from weft.engine.training.attributes.attribute_state import AttributeState
+from weft.engine.training.attributes.state_warnings import reset_state_warning, unsavable_state_warning
 from weft.utils.run_record import OPTION
 
 ATTRIBUTES = "attributes"  # the checkpoint key
@@ -18,7 +15,8 @@ ATTRIBUTES = "attributes"  # the checkpoint key
 
 class SavedAttributes:
     def __init__(self, ctx: Context, attributes: AttributeState) -> None:
-        self.ctx, self.attributes = ctx, attributes
+        self.ctx = ctx
+        self.attributes = attributes
         self.warned = set[str]()  # unsavable attributes that were already reported
         self.was_reset = False  # the checkpoint being resumed has no attributes
 
@@ -39,7 +37,8 @@ class SavedAttributes:
         if self.ctx.rank == 0 and self.was_reset and state:
             self.ctx.emit("warning", text=reset_state_warning(self.attributes.changed()))
         self.was_reset = False
-        if self.ctx.rank == 0 and (new := sorted({*lost} - self.warned)):
+        new = sorted({*lost} - self.warned)
+        if self.ctx.rank == 0 and new:
             self.warned.update(new)
             self.ctx.emit("warning", text=unsavable_state_warning(new))
         return state

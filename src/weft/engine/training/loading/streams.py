@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 from weft.data.seeding import key_int
 from weft.engine.context import Context
-from weft.engine.training.attributes.attribute_state import has_state_dict
 from weft.engine.training.loading.keyed_batches import one_thread
 from weft.engine.training.loading.loaders import Loaders
+from weft.engine.training.object_parts import has_state_dict
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
 from weft.errors import DataError
 from weft.internals.integrations import HUGGING_FACE_STREAMS, WEBDATASET

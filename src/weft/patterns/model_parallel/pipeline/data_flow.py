@@ -19,9 +19,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from weft.engine.facts import DataFlow
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.training.activation_memory import version_of
-from weft.engine.training.attributes.attribute_state import PLAIN
 from weft.engine.training.blocks import kind_of
 from weft.engine.training.evaluation import evaluating
+from weft.engine.training.object_parts import PLAIN
 from weft.errors import TaskError
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.model_parallel.pipeline.tape import BLOCK, Boundary, Tape

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, cast
@@ -11,10 +11,11 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-SEQUENCES: tuple[type, ...] = (list, tuple, deque, set, frozenset)
-MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
+PLAIN = (type(None), bool, int, float, str)
+SEQUENCES = (list, tuple, deque, set, frozenset)
+COLLECTIONS = (*SEQUENCES, dict, OrderedDict, Counter)
 #: The container types that can be rebuilt, by name.
-CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (*SEQUENCES, *MAPPINGS)}
+CONTAINERS = {kind.__name__: kind for kind in COLLECTIONS}
 #: The optimizer attributes to skip: they are saved separately, or are internal to torch.
 SKIPPED_OPTIMIZER_ATTRIBUTES = frozenset(
     {"state", "defaults", "_opt_called", "_warned_capturable_if_run_uncaptured", "_need_device_dtype_check_for_fused"}
@@ -22,10 +23,10 @@ SKIPPED_OPTIMIZER_ATTRIBUTES = frozenset(
 
 
 def children_of(thing: Any) -> Mapping[Any, Any]:
-    if isinstance(thing, MAPPINGS):
-        return cast(Mapping[Any, Any], thing)
+    if isinstance(thing, dict):
+        return thing
     if isinstance(thing, SEQUENCES):
-        return dict(enumerate(cast(Any, thing)))
+        return dict(enumerate(thing))
     if isinstance(thing, MethodType):
         return {"object": thing.__self__}
     if isinstance(thing, partial):
@@ -58,11 +59,25 @@ def remove_child(holder: Any, key: Any) -> None:
     own.pop(key, None)
 
 
+def refill(container: Any, items: Iterable[Any]) -> None:
+    """Replace the items of a list, deque or set in place."""
+    container.clear()
+    if isinstance(container, set):
+        container.update(items)
+    else:
+        container.extend(items)
+
+
+def has_state_dict(value: Any) -> bool:
+    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
+
+
 def hooks_of(thing: nn.Module | torch.optim.Optimizer | Tensor) -> Iterator[Any]:
     """Yield the hooks registered on a module, optimizer or tensor."""
     names = ("_backward_hooks", "_post_accumulate_grad_hooks") if isinstance(thing, Tensor) else vars(thing)
     for name in names:
-        if name.endswith("_hooks") and isinstance(hooks := getattr(thing, name, None), Mapping):
+        hooks = getattr(thing, name, None) if name.endswith("_hooks") else None
+        if isinstance(hooks, Mapping):
             yield from hooks.values()
 
 
@@ -75,5 +90,8 @@ def _closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 
 def _slots_of(thing: Any) -> list[str]:
-    named = (vars(kind).get("__slots__", ()) for kind in type(thing).__mro__)
-    return [n for names in named for n in ([names] if isinstance(names, str) else names) if not n.startswith("__")]
+    slots: list[str] = []
+    for kind in type(thing).__mro__:
+        names = vars(kind).get("__slots__", ())
+        slots += [names] if isinstance(names, str) else names
+    return [name for name in slots if not name.startswith("__")]

@@ -1,0 +1,114 @@
+"""Snapshots of the plain attributes that are reachable from a task, a model, an optimizer and their hooks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from weft.engine.training.fingerprints import fingerprint
+from weft.engine.training.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict
+from weft.engine.training.optimizers.combined_optimizer import CombinedOptimizer
+from weft.engine.training.rng_state import GENERATORS, generator_state
+from weft.engine.training.traversal import ATOMS, ATTRIBUTE_LIMITS, MAX_ITEMS, Node, Traversal, children, is_opaque
+
+# Special values of ``Snapshot.kind``
+SAVED = "saved"  # a tensor of the model, which is checkpointed separately
+NO_STATE = "no state"
+UNSEEN = "unseen"  # exceeds a limit, or raised an error when it was inspected
+STATE_DICT = "state_dict"
+
+
+class Snapshot(NamedTuple):
+    """A comparable summary of a value. Comparing two snapshots shows whether the value changed between them."""
+
+    kind: Any
+    content: Any = None
+    parts: dict[Any, Snapshot] | None = None
+
+
+def take_snapshots(
+    roots: Mapping[str, Any], tensor_names: Mapping[int, str], optimizer: Optimizer | None, schedule: Any
+) -> dict[str, Snapshot]:
+    """Return a snapshot of each root. An object with several references belongs to the first one, depth first.
+
+    Args:
+        tensor_names: The names of the tensors that are checkpointed separately, by their IDs.
+        optimizer: The optimizer whose ``param_groups`` are checkpointed separately.
+        schedule: The learning rate scheduler, which is checkpointed separately.
+    """
+    traversal = Traversal(roots, ATTRIBUTE_LIMITS, depth_first=True)
+    traversal.seen.update((id(each), each) for each in (*roots.values(), schedule))
+    optimizers = {id(optimizer)}
+    if isinstance(optimizer, CombinedOptimizer):
+        optimizers.update(map(id, optimizer.parts))
+
+    def of_object(node: Node) -> Snapshot:
+        value = node.value
+        # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
+        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
+        if has_state_dict(value) and not is_searched:
+            traversal.expand(node)
+            state = type(value).__name__, value.state_dict()
+            return Snapshot(STATE_DICT, fingerprint(state, quick=True, default=repr))
+        parts = children(value)
+        if id(value) in optimizers:
+            parts = (part for part in parts if part[1] != "param_groups")
+        traversal.expand(node, parts)
+        return Snapshot(type(value), None, {})
+
+    def of_attribute(node: Node) -> Snapshot:
+        value = node.value
+        if id(value) in tensor_names:
+            return Snapshot(SAVED, tensor_names[id(value)])
+        if isinstance(value, Enum):
+            return Snapshot(type(value), value.name)
+        if isinstance(value, ATOMS):
+            return _of_atom(value)
+        if traversal.has_seen(node) or is_opaque(value):
+            return Snapshot(NO_STATE)
+        if traversal.exceeds_limits(node) or _holds_data(value):
+            return Snapshot(UNSEEN)
+        if isinstance(value, GENERATORS):
+            traversal.expand(node)
+            return Snapshot(type(value), generator_state(value))
+        return of_object(node)
+
+    snapshots: dict[str, Snapshot] = {}
+    siblings: dict[int, Any] = {0: snapshots}  # by depth, along the current path
+    for node in traversal:
+        if node.depth == 0:
+            snapshot = of_object(node)
+        else:
+            try:
+                snapshot = of_attribute(node)
+            except Exception:  # third-party objects may raise when they are inspected
+                snapshot = Snapshot(UNSEEN)
+        siblings[node.depth][node.keys[-1]] = snapshot
+        siblings[node.depth + 1] = snapshot.parts
+    return snapshots
+
+
+def _of_atom(value: Any) -> Snapshot:
+    kind = type(value)
+    if isinstance(value, PLAIN):
+        return Snapshot(kind, repr(value) if kind is float else value)
+    if isinstance(value, Tensor):
+        # A tensor in an autograd graph belongs to a single step.
+        if value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized:
+            return Snapshot(NO_STATE)
+        kind = Tensor
+    elif value.dtype.kind not in "biufc":
+        return Snapshot(NO_STATE)
+    return Snapshot(kind, fingerprint(value, quick=True))
+
+
+def _holds_data(value: Any) -> bool:
+    """Return True for a long container, unless it holds plain values."""
+    if not isinstance(value, COLLECTIONS) or len(value) <= MAX_ITEMS:
+        return False
+    first = next(iter(children_of(value).values()))
+    return not isinstance(first, PLAIN)
