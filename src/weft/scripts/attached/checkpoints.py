@@ -65,7 +65,7 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
         named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = (
             GeneratorState(each) if is_generator(each) else each
         )
-    for name, found in training.schedulers_and_scalers().items():
+    for name, found in training.optimizers.schedulers_and_scalers().items():
         others = [each for each in found if not any(each is known for known in prepared)]
         if len(others) > 1:
             raise CheckpointError(
@@ -87,22 +87,22 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     """Save a checkpoint. All workers must call this together and share a file system."""
     link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
     recorder.check_may_train()
-    of_all, own = training.exchange_state()
+    of_all, own = training.state.exchange_state()
     try:
         part = {key: value for key, value in own.items() if key != "optimizer"}
         part["values"] = tree_map(plain, dict(values))
         others = stateful(training, prepared)
         # several optimizers may step at different rates
-        may_accumulate = training.has_unapplied_gradients or len(training.optimizers) > 1
+        may_accumulate = training.gradients.unapplied or len(training.optimizers) > 1
         part["others"] = {name: each.state_dict() for name, each in others.items()}
-        part["gradients"] = training.gradients() if may_accumulate else {}
+        part["gradients"] = training.state.gradients() if may_accumulate else {}
         if link.rank == 0:
             part["unsaved"] = find_unsaved(training, list(others.values()), values)
             warn_of_unsaved(training, part["unsaved"])
-        part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.has_own_rng}
+        part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.rng.is_own}
         if link.rank == 0:
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
-        if link.rank == 0 or training.optimizers_differ:
+        if link.rank == 0 or training.state.optimizers_differ:
             part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
         model_meta = huggingface_meta(training.model) if link.rank == 0 else {}
         training.lockstep.agree(Call.SAVE)  # for a sharded model, the other workers help to gather it here
@@ -118,7 +118,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         writer = writer_for(tuple(name for name, p in training.model.named_parameters() if not p.requires_grad))
         saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known, writer)
     finally:
-        training.after_checkpoint()
+        training.state.after_checkpoint()
     if saved is not None:
         recorder.flush()
         recorder.emit("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
@@ -185,8 +185,8 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
         each.load_state_dict(state if is_on_cpu else place_like(state, each.state_dict(), training.device))
     accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
     names = [name for name in training.params if any(name in each for each in accumulated)]
-    training.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
-    training.has_unapplied_gradients = bool(names) and len(training.optimizers) == 1
+    training.state.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
+    training.gradients.set_unapplied(bool(names) and len(training.optimizers) == 1)
     training.lockstep.steps = recorder.step = manifest.step
     kept = {
         n: dict(part)
@@ -195,10 +195,10 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
         ).items()
     }
     del kept[COMMON_PART]["optimizer"]
-    training.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
-    training.after_checkpoint()
+    training.state.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
+    training.state.after_checkpoint()
     set_state(own["random"]["state"], gpu_generators(training.device))
-    training.has_own_rng = own["random"]["apart"] if alike else link.rank == 0
+    training.rng.resume(own["random"]["apart"] if alike else link.rank == 0)
     recorder.begin()
     recorder.emit("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:

@@ -27,6 +27,7 @@ from weft.data.seeding import key_int
 from weft.engine.training.rng_state import generator_state, set_generator_state
 from weft.errors import DataError, Incompatible
 from weft.scripts.attached import sampling
+from weft.scripts.attached.batch_accounting import is_evaluating
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.random_numbers import SharedRandomStream, broadcast_random_state, seed_all, temporary_seed
@@ -124,7 +125,7 @@ class PreparedLoader:
         parts, is_custom = self._parts(progress, training), sampling.is_custom(self.original.batch_sampler)
         try:
             for number in itertools.count(1):
-                with training.outside_replay():
+                with training.setup.outside_replay():
                     if (part := next(parts, None)) is None:
                         break
                 batch, share, digest = part
@@ -135,8 +136,8 @@ class PreparedLoader:
                     raise DataError(
                         f"Batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
-                if training.trial is not None:
-                    batch = training.trial.collate(batch, share, self.original.collate_fn)
+                if training.setup.trial is not None:
+                    batch = training.setup.trial.collate(batch, share, self.original.collate_fn)
                 progress.batches += 1
                 yield training.begin_batch(batch, share, id(self))
                 training.end_batch()
@@ -144,7 +145,7 @@ class PreparedLoader:
             self._passes += 1
             self._open.remove(progress)
             training.leave_pass(steps)
-        if has_offset and training.has_unapplied_gradients:
+        if has_offset and training.gradients.unapplied:
             training.recorder.warn(BATCH_COUNTER_WARNING)
         training.end_pass(steps)
 
@@ -155,8 +156,8 @@ class PreparedLoader:
         """
         original, done = self.original, progress.batches
         shared_rng = SharedRandomStream(progress.random_state, self._generators)
-        split_batch = training.share_rule(original.batch_size)
-        collate = original.collate_fn if training.trial is None else uncollated
+        split_batch = training.batches.share_rule(original.batch_size)
+        collate = original.collate_fn if training.setup.trial is None else uncollated
         if isinstance(original.dataset, IterableDataset):
             return itertools.islice(
                 self._iter_stream(shared_rng, partial(collate_part, collate, split_batch)), done, None
@@ -165,9 +166,9 @@ class PreparedLoader:
             batches = sampling.draw_on_demand(self._sampler, shared_rng, progress, training.recorder.warn)
         else:
             batches = sampling.draw_ahead(original.batch_sampler, shared_rng)
-        if training.evaluates and (world := training.link.world) > 1:
+        if is_evaluating() and (world := training.link.world) > 1:
             min_size = world * (2 if (original.batch_size or 0) >= 4 * world else 1)
-            batches = sampling.with_full_end(batches, original.batch_sampler, min_size, training.may_regroup)
+            batches = sampling.with_full_end(batches, original.batch_sampler, min_size, training.batches.may_regroup)
         skipped = 0 if original.num_workers else done  # loader processes reach their random state only by loading again
         with_shares = ((indices, split_batch(len(indices))) for indices in itertools.islice(batches, skipped, None))
         parts = self._iter_map_style(with_shares, skipped, shared_rng, collate, training.link)

@@ -17,156 +17,188 @@ from weft.comm.link import WORLD, all_gather_object
 from weft.engine.context import Resume
 from weft.engine.training.collected_gradients import assign_gradients
 from weft.engine.training.optimizers.outer_optimizer import Outer
-from weft.engine.training.traffic_meter import Meter
 from weft.errors import Incompatible
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
+from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
+from weft.scripts.attached.batch_accounting import is_evaluating
 from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call, Position
-from weft.scripts.attached.training import Training
+from weft.scripts.attached.strategy import PatternState, Strategy, check_equal_models
+from weft.scripts.attached.training_setup import Setup
 from weft.scripts.checksums import checksum_of_samples
 from weft.scripts.periodic_exchange import checksum_of_trained, periodic_exchange
 from weft.scripts.script_model import GradientWeight, ScriptModel
 
 
-class LocalTraining(Training):
+class LocalState(PatternState):
+    """The relation between this worker's model and the shared one.
+
+    Some exchanges work on the change since their last round. If the script loads weights, their baseline, the anchor,
+    has to move too. A load is detected by a checksum, which is taken wherever one is likely.
+    """
+
     optimizers_differ = True
 
-    def start(self) -> None:
-        self.weight = GradientWeight()
-        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
+    def __init__(self, setup: Setup, replica: ScriptModel, exchange: PeriodicAveraging | Mixing) -> None:
+        super().__init__(setup)
+        self.lockstep = setup.lockstep
+        self.replica = replica
+        self.exchange = exchange
         pattern = replica.ctx.pattern
         assert isinstance(pattern, LocalSGD | Gossip)
-        self.exchange = exchange = periodic_exchange(replica, self.recorder.rendezvous)
-        self._meter = Meter({WORLD: self.link, **replica.ctx.groups}, replica.background_groups)
-        outer = exchange.outer if isinstance(exchange, Mixing) else exchange
-        self.outer_optimizer = None if outer is None else outer.optimizer
-        replica.step = self.lockstep.steps
-        #: The exchange works on the change since its last round, so it has to know when weights are loaded.
         self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE or bool(replica.background_groups)
-        self._expected: float | None = None  # a checksum of the parameters, taken where a load is likely
+        self._expected: float | None = None  # the checksum of the parameters before a possible load
         self._was_rebased = False
-        self._untrained: list[float] = []  # checksums of the parameters before the first step
         self._mark_equal()
-        self._has_left = False  # the script left the loader with `break`
-        for module in self.modules:
-            self.handles.append(module.register_state_dict_pre_hook(Hook(self._before_use)))
-            self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._expect_load)))
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether no step was taken since all workers last had the same model."""
+        return self._equal_at == self.lockstep.steps
 
     def _mark_equal(self) -> None:
-        self._equal_at = self.lockstep.steps  # the step at which all workers last had the same model
-        self._expect_load()
+        self._equal_at = self.lockstep.steps
+        self.expect_load()
 
-    def _expect_load(self, *unused: Any) -> None:
+    def expect_load(self, *unused: Any) -> None:
         if self._has_anchor and self._expected is None:
             self._expected = checksum_of_samples(self.replica.params.values())
 
-    def _follow_load(self) -> None:
+    def follow_load(self) -> None:
         """If the script has loaded new weights, make them the baseline from which parameter deltas are measured."""
-        if self._expected is not None and self._expected != checksum_of_samples(self.replica.params.values()):
+        if self._expected is None:
+            return
+        if self._expected != checksum_of_samples(self.replica.params.values()):
             self.exchange.rebase()
             self._was_rebased = True
         self._expected = None
 
     def _before_exchange(self) -> None:
-        self._follow_load()
-        if self._has_anchor and self.exchange.is_global and any(all_gather_object(self.link, self._was_rebased)):
-            self.exchange.average_anchors()
+        self.follow_load()
+        if self._has_anchor and self.exchange.is_global:
+            rebased = all_gather_object(self.lockstep.link, self._was_rebased)
+            if any(rebased):
+                self.exchange.average_anchors()
         self._was_rebased = False
 
-    def check_not_trained_by_hand(self) -> None:
-        self._untrained.append(checksum_of_trained(self.replica))
-        if len(self._untrained) >= 3 and len({*self._untrained[-3:]}) == 3:  # one change may be an initialization
-            raise Incompatible(
-                "The script changes the model's parameters without calling step() on a prepared optimizer. The "
-                f"{self.config.pattern} pattern averages the workers' models only after optimizer steps, so they "
-                "would never be averaged. Replace the handwritten update with torch.optim.SGD or an Optimizer "
-                "subclass, and pass that optimizer to run.prepare."
-            )
-
-    def add_optimizer(self, optimizer: Optimizer) -> None:
-        super().add_optimizer(optimizer)
-        if len(self.stepping) > 1 and self.exchange.rule_before_step:
-            raise Incompatible(
-                f"rule={self.exchange.rule_before_step} runs before the optimizer step and supports only one "
-                "optimizer, but the script has several. Use rule=atc."
-            )
-
-    def set_factor(self, factor: float) -> None:
-        super().set_factor(factor)
-        self.weight.set(factor, self.replica.params.values())
-
-    def before_step(self, optimizer: Optimizer) -> None:
-        self._follow_load()
-        self.replica.check_none_thawed()
-        self._has_left = False
-        if self.completes_step(optimizer):
-            if self.exchange.is_due(self.lockstep.steps + 1):
-                own_buffers = self.buffer_check.checksum(self.lockstep.steps // int(self.exchange.every))
-                self.buffer_check.compare(self.lockstep.agree(Call.AVERAGE, own_buffers))
-            own = self.replica.gradients()
-            if (update := self.exchange.gradients(own)) is not own:
-                assign_gradients(update, self.replica.params)
-
-    def after_step(self) -> None:
-        self.replica.step = self.lockstep.steps
-        meets = self.exchange.is_global and self.exchange.is_due(self.lockstep.steps)
-        if meets:
+    def exchange_if_due(self) -> None:
+        """Advance the exchange by the step that has just ended."""
+        exchange = self.exchange
+        steps = self.lockstep.steps
+        self.replica.step = steps
+        is_global_round = exchange.is_global and exchange.is_due(steps)
+        if is_global_round:
             self._before_exchange()
-        self.exchange.after_step(self.replica.step)
-        self._report.exchange_s += self.replica.report.exchange_s  # the wait for a round in the background
-        if meets and self.exchange.is_averaged:
+        exchange.after_step(steps)
+        if is_global_round and exchange.is_averaged:
             self._mark_equal()
 
-    def reconcile(self, positions: Sequence[Position]) -> bool:
-        own = positions[self.link.rank]
-        first = next((call for call in (Call.AVERAGE, Call.WHOLE) if any(p.call is call for p in positions)), None)
-        asking = [each for each in positions if each.call is first]
-        if not asking or any(each.batches < asking[0].batches for each in positions if each.call is not first):
-            self.lockstep.require_same_call(positions)
-        if own.call is Call.AVERAGE:
-            return True
-        while self.lockstep.steps < max(each.steps + (each.call is Call.AVERAGE) for each in positions):
-            self.exchange.gradients(self.replica.no_gradients())
-            self.finish_step()
-        if first is Call.WHOLE:
-            self._average()
-        return first in (None, own.call)
-
-    def leave_pass(self, steps_before: int) -> None:
-        super().leave_pass(steps_before)
-        self._has_left |= self.lockstep.steps > steps_before
-
-    def begin_pass(self) -> int:
-        if (steps := super().begin_pass()) == self._equal_at:
-            self.check_equal()
-        return steps
-
-    def end_pass(self, steps_before: int) -> None:
-        super().end_pass(steps_before)
-        if self.lockstep.steps > steps_before:
-            every, steps = self.exchange.every, self.lockstep.steps - steps_before
-            if isinstance(every, int) and every > steps and not steps_before:
-                self.recorder.warn(
-                    f"every={every} is more than the {steps} step{'s' * (steps != 1)} of an epoch. Weft always "
-                    "averages a script's models at the end of an epoch, so they will be averaged once per epoch."
-                )
-            self._average()
-
-    def sync(self) -> None:
-        self.lockstep.agree(Call.SYNC)
-        self._average()
-
-    def _average(self) -> None:
-        if self._equal_at == self.lockstep.steps:
+    def average(self) -> None:
+        if self.is_equal:
             return
         self._before_exchange()
         self.exchange.average()
         self._mark_equal()
 
+    def sync(self) -> None:
+        self.lockstep.agree(Call.SYNC)
+        self.average()
+
+    def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        exchange = self.exchange
+        self._before_exchange()
+        if exchange.is_global:
+            exchange.average()
+            self._mark_equal()
+        exchange.flush()
+        return exchange.state(), exchange.own_state()
+
+    def load_exchange(self, resume: Resume) -> None:
+        self.replica.step = resume.step
+        self._equal_at = resume.step
+        self._expected = None
+        self._was_rebased = False
+        self.replica.buffers.begin()
+        self.exchange.announce_model()
+        self.exchange.load(resume)
+        if self.replica.local_model is not None:
+            self._equal_at = -1
+
+    def after_checkpoint(self) -> None:
+        self.replica.restore_local_model()
+        self.expect_load()
+
+
+class LocalStrategy(Strategy):
+    """A strategy that averages the models every few steps, at the end of an epoch, and before they are used."""
+
+    state: LocalState
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        setup = self.setup
+        self._weight = GradientWeight()
+        self._untrained: list[float] = []  # checksums of the parameters before the first step
+        self._has_left = False  # the script left the loader with `break`
+
+        # Start the exchange.
+        replica = setup.make_replica()
+        exchange = periodic_exchange(replica, self.recorder.rendezvous)
+        setup.cleanup.callback(self._weight.set, 1.0, ())
+        setup.cleanup.callback(exchange.close)
+        replica.step = self.lockstep.steps
+        self.replica = replica
+        self.exchange = exchange
+        self.state = LocalState(setup, replica, exchange)
+
+        # The exchange may have links and an optimizer of its own.
+        links = {WORLD: setup.link, **replica.ctx.groups}
+        self.timer.measure_links(links, replica.background_groups)
+        outer = exchange.outer if isinstance(exchange, Mixing) else exchange
+        if outer is not None:
+            self.outer_optimizer = outer.optimizer
+
+        # Notice when the script saves or loads weights.
+        before_save = Hook(self._before_use)
+        before_load = Hook(self.state.expect_load)
+        for module in setup.modules:
+            setup.track(
+                module.register_state_dict_pre_hook(before_save),
+                module.register_load_state_dict_pre_hook(before_load),
+            )
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        super().add_optimizer(optimizer)
+        if len(self.optimizers.stepping) > 1 and self.exchange.rule_before_step:
+            raise Incompatible(
+                f"rule={self.exchange.rule_before_step} runs before the optimizer step and supports only one "
+                "optimizer, but the script has several. Use rule=atc."
+            )
+
+    def begin_pass(self) -> None:
+        if self.state.is_equal:
+            check_equal_models(self.setup, self.optimizers)
+
+    def set_factor(self, factor: float) -> None:
+        self._weight.set(factor, self.replica.params.values())
+
+    def check_not_trained_by_hand(self) -> None:
+        self._untrained.append(checksum_of_trained(self.replica))
+        latest = set(self._untrained[-3:])
+        if len(latest) == 3:  # one change may be an initialization
+            raise Incompatible(
+                "The script changes the model's parameters without calling step() on a prepared optimizer. The "
+                f"{self.recorder.config.pattern} pattern averages the workers' models only after optimizer steps, so "
+                "they would never be averaged. Replace the handwritten update with torch.optim.SGD or an Optimizer "
+                "subclass, and pass that optimizer to run.prepare."
+            )
+
     def before_forward(self, module: nn.Module) -> None:
-        if self.evaluates and not module.training and any(p.requires_grad for p in module.parameters()):
+        if module.training or not is_evaluating():
+            return
+        if any(p.requires_grad for p in module.parameters()):
             self._before_use()
 
     def _before_use(self, *unused: Any) -> None:
@@ -175,7 +207,7 @@ class LocalTraining(Training):
         This is needed if the script left its training loop with ``break``, which skips the averaging at the end of the
         epoch. Inside the training loop, this only warns, because the other workers may be several steps ahead.
         """
-        if self._equal_at == self.lockstep.steps or self.replica.local_model is not None:
+        if self.state.is_equal or self.replica.local_model is not None:
             return
         if self._has_left:
             self.lockstep.agree(Call.WHOLE)
@@ -185,28 +217,78 @@ class LocalTraining(Training):
                 "averaged model, first call run.sync() on all workers."
             )
 
-    def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        self._before_exchange()
-        if self.exchange.is_global:
-            self.exchange.average()
-            self._mark_equal()
-        self.exchange.flush()
-        return self.exchange.state(), self.exchange.own_state()
+    def before_step(self, optimizer: Optimizer) -> None:
+        self.state.follow_load()
+        self.replica.check_none_thawed()
+        self._has_left = False
+        if not self.optimizers.completes_step(optimizer):
+            return
 
-    def load_exchange(self, resume: Resume) -> None:
-        self.replica.step = self._equal_at = resume.step
-        self._expected, self._was_rebased = None, False
-        self.replica.buffers.begin()
-        self.exchange.announce_model()
-        self.exchange.load(resume)
-        if self.replica.local_model is not None:
-            self._equal_at = -1
+        # If this step ends a round, wait for the other workers and compare the buffers.
+        steps = self.lockstep.steps
+        if self.exchange.is_due(steps + 1):
+            rounds = steps // int(self.exchange.every)
+            own_buffers = self.buffer_check.checksum(rounds)
+            checksums = self.lockstep.agree(Call.AVERAGE, own_buffers)
+            self.buffer_check.compare(checksums)
 
-    def after_checkpoint(self) -> None:
-        self.replica.restore_local_model()
-        self._expect_load()
+        # Some gossip rules change the gradients.
+        own = self.replica.gradients()
+        update = self.exchange.gradients(own)
+        if update is not own:
+            assign_gradients(update, self.replica.params)
 
-    def close(self) -> None:
-        super().close()
-        self.exchange.close()
-        self.weight.set(1.0, ())
+    def after_step(self) -> None:
+        self.state.exchange_if_due()
+        self.timer.add_exchange(self.replica.report.exchange_s)  # the wait for a round in the background
+
+    def leave_pass(self, steps_before: int) -> None:
+        if self.lockstep.steps > steps_before:
+            self._has_left = True
+
+    def end_pass(self, steps_before: int) -> None:
+        steps = self.lockstep.steps - steps_before
+        if steps <= 0:
+            return
+        every = self.exchange.every
+        if steps_before == 0 and isinstance(every, int) and every > steps:
+            self.recorder.warn(
+                f"every={every} is more than the {steps} step{'s' * (steps != 1)} of an epoch. Weft always "
+                "averages a script's models at the end of an epoch, so they will be averaged once per epoch."
+            )
+        self.state.average()
+
+    def reconcile(self, positions: Sequence[Position]) -> bool:
+        lockstep = self.lockstep
+        own = positions[lockstep.link.rank]
+        request = averaging_request(positions)
+        if request is None or not all_have_reached(request, positions):
+            lockstep.require_same_call(positions)
+        if own.call is Call.AVERAGE:
+            return True
+
+        # Catch up on the steps that this worker has skipped. A worker that calls AVERAGE is within one more step.
+        target = max(each.steps + (each.call is Call.AVERAGE) for each in positions)
+        while lockstep.steps < target:
+            self.exchange.gradients(self.replica.no_gradients())
+            self.finish_step()
+
+        if request is Call.WHOLE:
+            self.state.average()
+        return request in (None, own.call)
+
+
+def averaging_request(positions: Sequence[Position]) -> Call | None:
+    """Return the call with which some worker asks for an average, if any. A scheduled round comes first."""
+    calls = {each.call for each in positions}
+    for call in (Call.AVERAGE, Call.WHOLE):
+        if call in calls:
+            return call
+    return None
+
+
+def all_have_reached(request: Call, positions: Sequence[Position]) -> bool:
+    """Return True if the workers with other calls have fetched as many batches as the first one with ``request``."""
+    first = next(each for each in positions if each.call is request)
+    others = [each for each in positions if each.call is not request]
+    return all(each.batches >= first.batches for each in others)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
 import torch
 from torch import nn
@@ -15,18 +16,20 @@ from weft.internals.scripts import ATTACHED
 from weft.patterns import registry
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.lockstep import Lockstep
+from weft.scripts.attached.strategy import Strategy
 from weft.scripts.attached.training import Training
+from weft.scripts.attached.training_setup import Setup
 from weft.scripts.connection import open_model_link
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_model import facts_of
 
 #: Imported lazily, because importing torch's FSDP takes a second.
-TRAININGS = {
-    "allreduce": "weft.scripts.attached.allreduce:AllReduceTraining",
-    "localsgd": "weft.scripts.attached.local_steps:LocalTraining",
-    "gossip": "weft.scripts.attached.local_steps:LocalTraining",
-    "sharded": "weft.scripts.attached.sharded:ShardedTraining",
+STRATEGIES = {
+    "allreduce": "weft.scripts.attached.allreduce:AllReduceStrategy",
+    "localsgd": "weft.scripts.attached.local_steps:LocalStrategy",
+    "gossip": "weft.scripts.attached.local_steps:LocalStrategy",
+    "sharded": "weft.scripts.attached.sharded:ShardedStrategy",
 }
 
 
@@ -51,11 +54,22 @@ def start_training(
     is_verified = rendezvous.process.spec is not None and rendezvous.process.spec.is_verified
     if trial is not None:
         trial.on_prepared(model)
+    setup = Setup(
+        lockstep=lockstep,
+        recorder=recorder,
+        facts=facts,
+        model=model,
+        modules=modules,
+        device=next(model.parameters()).device,
+        sums=sums,
+        trial=trial,
+        is_verified=is_verified,
+    )
     if config.workers == 1:
-        return Training(lockstep, recorder, facts, model, modules, sums, trial, is_verified)
+        return Training(setup, Strategy)
     check_same_models(model, lockstep.link)
     splits = config.pattern == "sharded"
-    link = open_model_link(rendezvous, config, facts, next(model.parameters()).device)
+    link = open_model_link(rendezvous, config, facts, setup.device)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
     lockstep.link.close()
     lockstep.use(link)
@@ -65,10 +79,8 @@ def start_training(
     ):
         if text:
             recorder.warn(text)
-    training: Training = resolve(TRAININGS[config.pattern])(
-        lockstep, recorder, facts, model, modules, sums, trial, is_verified
-    )
-    return training
+    strategy_class = resolve(STRATEGIES[config.pattern])
+    return Training(setup, cast(type[Strategy], strategy_class))
 
 
 def check_same_models(model: nn.Module, link: Link) -> None:

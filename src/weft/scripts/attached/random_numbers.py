@@ -17,6 +17,7 @@ from weft.engine.training.rng_state import (
     host_rng_state,
     preserve_cpu_rng,
     seed_cpu,
+    seed_torch,
     set_generator_state,
     set_host_rng_state,
 )
@@ -94,3 +95,31 @@ class SharedRandomStream:
             self.state = get_state(self.generators)
             after = [new if torch.equal(mine, old) else mine for mine, old, new in zip(own, before, self.state)]
             set_state(after, self.generators)
+
+
+class WorkerRng:
+    """Tracks whether a worker has its own torch random stream, or a copy of worker 0's."""
+
+    def __init__(self, rank: int, device: torch.device) -> None:
+        self.rank = rank
+        self.device = device
+        self.is_own = rank == 0
+
+    def diverge(self) -> None:
+        """Give this worker its own stream, unless it has one."""
+        if not self.is_own:
+            shared_seed = int(torch.randint(2**62, ()))
+            seed_torch(key_int(shared_seed, "worker", self.rank))
+            self.is_own = True
+
+    def broadcast(self, link: Link) -> None:
+        """Give all workers the state of worker 0. All workers must call this together."""
+        for generator in (torch.default_generator, *gpu_generators(self.device)):
+            state = generator.get_state()
+            link.broadcast([state])
+            generator.set_state(state)
+        self.is_own = self.rank == 0
+
+    def resume(self, is_own: bool) -> None:
+        """Record whether the stream that a checkpoint has restored is this worker's own."""
+        self.is_own = is_own

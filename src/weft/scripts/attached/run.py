@@ -150,11 +150,11 @@ class AttachedRun:
                 f" They split each batch{f' of {batch}' * bool(batch)}, and the loss is treated as a {reduction} over "
                 "examples."
             )
-            self._recorder.prepared(training.facts, batch, training.link.transport, remark=remark)
+            self._recorder.prepared(training.setup.facts, batch, training.link.transport, remark=remark)
             self._on_prepared()
         elif reduction == "sum":
             raise Incompatible("reduction='sum' must be passed in the same run.prepare call as the model.")
-        is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.is_verified)
+        is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.setup.is_verified)
         if self._has_read_workers and is_unverified and any(isinstance(each, LRScheduler) for each in objects):
             self._recorder.warn(SCALED_SCHEDULE)
         prepared = [self._prepare(each) for each in objects]
@@ -166,7 +166,7 @@ class AttachedRun:
                 thing = PreparedLoader(thing, self._lockstep.link, self._training)
         if isinstance(thing, Optimizer):
             if thing not in self._training().optimizers:
-                self._training().add_optimizer(thing)
+                self._training().step_hooks.add_optimizer(thing)
         elif not (thing is None or isinstance(thing, nn.Module) or any(thing is each for each in self._stateful)):
             self._stateful.append(thing)
         return thing
@@ -192,7 +192,7 @@ class AttachedRun:
         training.end_batch()
         self._lockstep.agree(Call.SPLIT)
         whole, total = broadcast_batch(batch[0] if len(batch) == 1 else batch, training.link, dim)
-        share = training.share_rule(total)(total)
+        share = training.batches.share_rule(total)(total)
         if self._trial is not None and (recorded := self._trial.global_batch(whole, share)) is not None:
             whole = recorded
         return training.begin_batch(slice_batch(whole, share, dim), share)
@@ -227,12 +227,8 @@ class AttachedRun:
             with run.no_sync(not is_last):
                 loss.backward()
         """
-        training = self._training()
-        before, training.syncs = training.syncs, not enabled
-        try:
+        with self._training().gradients.no_sync(enabled):
             yield
-        finally:
-            training.syncs = before
 
     # -- metrics
 
@@ -248,7 +244,7 @@ class AttachedRun:
             run.log(loss=run.mean(loss))
         """
         if weight is None:
-            weight = self._current.examples if self._current is not None else 1.0
+            weight = self._current.batches.examples if self._current is not None else 1.0
         self._note_reduction()
         weights = self._lockstep.agree(Call.MEAN, float(weight))
         return self._add_up(value, float(weight) / sum(weights) if sum(weights) else 1 / len(weights))
@@ -318,7 +314,7 @@ class AttachedRun:
                 "run.gather is for metrics and does not propagate gradients. Write run.gather(tensor.detach())."
             )
         rows: Tensor = torch.atleast_1d(value)
-        share = self._current and self._current.share
+        share = self._current and self._current.batches.share
         if self._lockstep.skipping or (share and share.copies > 1):
             return rows
         if share is None:
@@ -327,16 +323,11 @@ class AttachedRun:
 
     def _note_reduction(self) -> None:
         if self._current is not None:
-            self._current.reduces_batches = True
+            self._current.batches.note_reduction()
 
     def _warn_of_copies(self) -> None:
-        if self._current is not None and self._current.duplicated_examples:
-            self._recorder.warn(
-                f"A batch of size {self._current.duplicated_examples} was too small to split, so every worker "
-                "processed all of it. The gradients are correct, but run.sum counts that batch once per worker, and "
-                "so does a run.gather call after the loop. Use run.mean, or call run.gather for each batch.",
-                about="copies",
-            )
+        if self._current is not None:
+            self._current.batches.warn_of_copies()
 
     def any(self, condition: object) -> bool:
         """Return True if ``condition`` is true on any worker, so that all workers take the same branch.
@@ -405,7 +396,7 @@ class AttachedRun:
 
         Only `localsgd` and `gossip` need this call. With the other patterns, all workers always have the same model.
         """
-        self._training().sync()
+        self._training().state.sync()
 
     # -- checkpoints
 

@@ -1,27 +1,23 @@
 """The `sharded` pattern for scripts. Each worker holds one shard of every parameter.
 
-The ``state_dict`` of the model and the optimizer is still unsharded, as the script expects. It is gathered into host
-memory, because it may not fit on one GPU.
+The ``state_dict`` of the model and the optimizer is still unsharded, as the script expects.
 """
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map
 
 from weft.comm.link import Link, T, WrappedLink, all_gather_object
 from weft.comm.nccl_groups import make_mesh, nccl_groups
 from weft.comm.process_group_backend import process_groups
 from weft.engine.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
-from weft.engine.training.memory_layout import in_layout_of
 from weft.engine.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor, local
@@ -33,13 +29,14 @@ from weft.patterns.model_parallel.replica.live_sharding import (
 )
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.scripts.attached.hooks import Hook
 from weft.scripts.attached.lockstep import Call, Lockstep, Position
-from weft.scripts.attached.synchronous import Synchronous
-from weft.scripts.attached.training import LOAD_TOGETHER
-from weft.scripts.checksums import are_close, checksum_of_samples
+from weft.scripts.attached.sharded_state_dicts import FullStateDicts
+from weft.scripts.attached.strategy import LOAD_TOGETHER, PatternState
+from weft.scripts.attached.synchronous import SynchronousStrategy
+from weft.scripts.attached.training_setup import Setup
+from weft.scripts.checksums import are_close
 from weft.scripts.request import WRITE_A_TASK
-from weft.scripts.script_model import ScriptModel, parameters_of
+from weft.scripts.script_model import parameters_of
 
 TOGETHER = (
     "With `sharded`, all workers must call the model and read its parameters together. Evaluate outside `if "
@@ -79,45 +76,85 @@ class LockstepLink(WrappedLink):
             raise different_parts(self.lockstep) from error
 
 
-class ShardedTraining(Synchronous):
-    def start(self) -> None:
-        super().start()
-        self.log = WeightedGatherLog()
-        self.at_end = contextlib.ExitStack()
-        on_error = sys.excepthook
-        if self.link.transport == "nccl":
-            self.at_end.enter_context(nccl_groups(self.link, {}, self._admit))
-        else:
-            self.at_end.enter_context(process_groups(LockstepLink(self.lockstep)))
-        sys.excepthook = on_error  # torch's hook would prefix every line with the rank
-        self.at_end.enter_context(patch_dtensor_for_scripts())
-        self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.emit)
-        self.running = RunningBuffers(self.replica, self.link)
-        mesh = make_mesh(self.link, self.device, {"sharded": self.link.world})
-        layouts = {name: torch.empty_like(p, device="meta") for name, p in self.model.named_parameters()}
-        self.successors = shard(self.modules, mesh, cast(Sharded, self.replica.ctx.pattern).reshard, self.log)
-        #: Each shard's parameter as a meta tensor. Gathered state gets its layout, so that it loads without Weft.
-        self._layouts = {id(p): layouts[name] for name, p in self.model.named_parameters()}
-        #: The state_dict methods that one worker may call alone. The others help gather at their next lockstep check.
-        self.state_dicts: list[Callable[[], Any]] = []
-        self._helps = False
-        self._loaded = 0.0  # checksum of the last state passed to load_state_dict
-        self._stepped_at = -1  # the batch count at the last step
-        #: Version counters of the tensors in the last state_dict, with their values at that time.
-        self._handed_out: list[tuple[Tensor, int]] = []
-        self._before_skip: dict[str, Tensor] | None = None  # the gradients before a skipped step
-        for module in self.modules:
-            gather = partial(self._gather_state_dict, len(self.state_dicts))
-            self.state_dicts.append(module.state_dict)
-            self.handles.append(module.register_state_dict_post_hook(Hook(gather)))
-            self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._before_load)))
+def admit_collective(lockstep: Lockstep, link: Link, nbytes: int) -> bool:
+    """Run the checks of ``LockstepLink`` before an NCCL collective. Return False if the step is skipped."""
+    sizes = lockstep.agree(Call.PARTS, nbytes)
+    if not lockstep.skipping and len(set(sizes)) > 1:
+        raise different_parts(lockstep)
+    return not lockstep.skipping
 
-    def _admit(self, link: Link, nbytes: int) -> bool:
-        """Run the checks of ``LockstepLink`` before an NCCL collective. Return False if the step is skipped."""
-        sizes = self.lockstep.agree(Call.PARTS, nbytes)
-        if not self.lockstep.skipping and len(set(sizes)) > 1:
-            raise different_parts(self.lockstep)
-        return not self.lockstep.skipping
+
+def open_process_groups(setup: Setup) -> None:
+    """Route FSDP's collectives through the lockstep check until training ends."""
+    excepthook = sys.excepthook
+    if setup.link.transport == "nccl":
+        admit = partial(admit_collective, setup.lockstep)
+        setup.cleanup.enter_context(nccl_groups(setup.link, {}, admit))
+    else:
+        link = LockstepLink(setup.lockstep)
+        setup.cleanup.enter_context(process_groups(link))
+    sys.excepthook = excepthook  # torch's hook would prefix every line with the rank
+    setup.cleanup.enter_context(patch_dtensor_for_scripts())
+
+
+class ShardedState(PatternState):
+    """The shards of the accumulated gradients."""
+
+    def __init__(self, setup: Setup, log: WeightedGatherLog) -> None:
+        super().__init__(setup)
+        self.log = log
+        self._before_skip: dict[str, Tensor] | None = None
+
+    def gradients(self) -> dict[str, Tensor]:
+        return {name: full_tensor(own).cpu() for name, own in self._shards().items()}
+
+    def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
+        for name, gradient in gradients.items():
+            p = self.params[name]
+            p.grad = distributed_like(gradient, p)
+            self.log.used.add(id(p))
+
+    def begin_skip(self) -> None:
+        """Set the gradients aside, because the rest of a skipped step adds placeholders to them."""
+        self._before_skip = {name: own.clone() for name, own in self._shards().items()}
+
+    def end_skip(self, skipper: int) -> None:
+        """Restore the gradients from before the skipped step, or clear them if rank ``skipper`` has none."""
+        has_some = any(local(own).any() for own in self._shards().values())
+        is_kept = all_gather_object(self.setup.link, has_some)[skipper]
+        if self._before_skip is not None:
+            for name, p in self.params.items():
+                p.grad = self._before_skip.get(name) if is_kept else None
+        self._before_skip = None
+
+    def _shards(self) -> dict[str, Tensor]:
+        return {name: p.grad for name, p in self.params.items() if p.grad is not None}
+
+
+class ShardedStrategy(SynchronousStrategy):
+    """A strategy that shards the model with FSDP, and checks that all workers run the same blocks of it."""
+
+    state: ShardedState
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        setup = self.setup
+        link = setup.link
+        self.log = WeightedGatherLog()
+        self._stepped_at = -1  # the batch count at the last step
+        open_process_groups(setup)
+
+        # These need the unsharded model.
+        self.replica = setup.make_replica()
+        self.running = RunningBuffers(self.replica, link)
+        layouts = {name: torch.empty_like(p, device="meta") for name, p in setup.model.named_parameters()}
+
+        # Replace each parameter with this worker's shard.
+        pattern = cast(Sharded, self.replica.ctx.pattern)
+        mesh = make_mesh(link, setup.device, {"sharded": link.world})
+        self.successors = shard(setup.modules, mesh, pattern.reshard, self.log)
+        self.state_dicts = FullStateDicts(setup, layouts)
+        self.state = ShardedState(setup, self.log)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if type(optimizer) not in ELEMENTWISE:
@@ -126,163 +163,105 @@ class ShardedTraining(Synchronous):
                 f"to be elementwise, unlike PyTorch's SGD and AdamW. Use --pattern allreduce, or {WRITE_A_TASK}. "
                 "Task.optimizer may return any optimizer."
             )
+
+        # Point the optimizer at the shards, and shard any state that it has.
         states = {id(p): state for p, state in optimizer.state.items()}
         optimizer.state.clear()
         for group in optimizer.param_groups:
-            for place, old in enumerate(group["params"]):
-                group["params"][place] = new = self.successors.get(old, old)
+            for index, old in enumerate(group["params"]):
+                new = self.successors.get(old, old)
+                group["params"][index] = new
                 for key, value in states.get(id(old), {}).items():
-                    optimizer.state[new][key] = value if new is old else local_state(optimizer, key, value, new)
+                    if new is not old:
+                        value = local_state(optimizer, key, value, new)
+                    optimizer.state[new][key] = value
+
         super().add_optimizer(optimizer)
-        self.handles.append(
-            optimizer.register_state_dict_post_hook(partial(self._gather_state_dict, len(self.state_dicts)))
-        )
-        self.handles.append(optimizer.register_load_state_dict_pre_hook(shard_optimizer_state))
-        self.state_dicts.append(optimizer.state_dict)
+        self.state_dicts.add_optimizer(optimizer)
 
     def set_factor(self, factor: float) -> None:
-        super().set_factor(factor)
-        self.log.weight = factor / self.link.world
+        self.log.weight = factor / self.setup.link.world
 
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False
-        if not are_close(self.lockstep.agree(Call.FORWARD, self._loaded)):
+        checksums = self.lockstep.agree(Call.FORWARD, self.state_dicts.loaded_checksum)
+        if not are_close(checksums):
             raise Mismatch(f"The workers loaded their shards from different models. {LOAD_TOGETHER}")
-        if any(counter._version != before for counter, before in self._handed_out):
-            self.recorder.warn(
-                "The script modified a tensor from model.state_dict(). With `sharded`, that tensor is a copy, so the "
-                "model did not change. To change the model, call model.load_state_dict(...)."
-            )
-        self._handed_out = []
+        self.state_dicts.warn_if_modified()
 
-    def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *unused: Any) -> None:
-        given = (state.get(prefix + name) for name, _ in module.named_parameters())
-        self._loaded = checksum_of_samples(each for each in given if type(each) is Tensor)
-        self._handed_out = []
-        shard_model_state(module, state, prefix)
+    def before_step(self, optimizer: Optimizer) -> None:
+        super().before_step(optimizer)
+        lockstep = self.lockstep
+        if lockstep.skipping:
+            return
+        link = lockstep.link
+        log = self.log
+        replica = self.replica
+
+        # Compare the buffers.
+        if self.buffer_check.is_due(lockstep.steps):
+            own_buffers = self.buffer_check.checksum(lockstep.steps)
+            self.buffer_check.compare(lockstep.agree(Call.SYNC, own_buffers))
+        replica.late_buffers = replica.buffers.after_step()
+
+        # One all-reduce finds the range of the gather orders, any late buffers, and the parameters that were used.
+        params = parameters_of(optimizer)
+        own = [log.order, -log.order, len(replica.late_buffers)]
+        own += [id(p) in log.used for p in params]
+        largest = torch.tensor(own, dtype=torch.int64)
+        link.all_reduce([largest], "max")
+        max_order, negated_min_order, late_buffers, *used = largest.tolist()
+        if max_order != -negated_min_order:
+            raise different_parts(lockstep)
+
+        # Drop the gradients of unused parameters, which AdamW would update even with a zero gradient.
+        for p, is_used in zip(params, used, strict=True):
+            log.used.discard(id(p))
+            if not is_used:
+                p.grad = None
+
+        # Average the buffers.
+        if late_buffers:
+            sync_late_buffers(replica, link)
+            self.running = RunningBuffers(replica, link)
+        if self.running.count:
+            link.all_reduce(self.running.stage(1 / link.world))
+            self.running.finish(1.0)
 
     def after_step(self) -> None:
         self._stepped_at = self.lockstep.batches
 
-    def reconcile(self, positions: Sequence[Position]) -> bool:
-        asked = [int(each.detail) for each in positions if each.call is Call.WHOLE]
-        if not asked:
-            calls = {each.call for each in positions}
-            if Call.FORWARD in calls or (Call.PARTS in calls and self._stepped_at == self.lockstep.batches):
-                return self.lockstep.require_same_call(positions, TOGETHER)
-            if Call.PARTS in calls and Call.BATCH not in calls:
-                return self.lockstep.require_same_call(positions, f"{SAME_BLOCKS} {TOGETHER}")
-            goes_ahead = super().reconcile(positions)
-            if self.lockstep.skipping:
-                self._before_skip = {n: p.grad.clone() for n, p in self.params.items() if p.grad is not None}
-            return goes_ahead
-        if self._skipper is not None:
-            return self.lockstep.require_same_call(positions, TOGETHER)
-        own = positions[self.link.rank]
-        if own.call is Call.WHOLE and own.detail == asked[0]:
-            return True
-        self._helps = True
-        try:
-            self.state_dicts[asked[0]]()
-        finally:
-            self._helps = False
-        return False
-
-    def _gather_state_dict(self, number: int, owner: Any, state: dict[str, Any], *unused: Any) -> None:
-        keeps = not self._helps
-        if keeps:
-            self.lockstep.skipping = False  # gathering needs all workers, so a skipped batch must raise an error
-            self.lockstep.agree(Call.WHOLE, number)
-        gathered: dict[int, Any] = {}
-
-        def gather(value: Any, param: Tensor) -> Any:
-            if id(value) not in gathered:
-                found = full_tensor(value)
-                if keeps and found is not value:
-                    found = in_layout_of(found, self._layouts.get(id(param), found))
-                gathered[id(value)] = None if not keeps else found.cpu() if isinstance(found, Tensor) else found
-            return gathered[id(value)]
-
-        if isinstance(owner, Optimizer):
-            params = list(parameters_of(owner))
-            state["state"] = {k: tree_map(partial(gather, param=params[k]), own) for k, own in state["state"].items()}
-            return
-        prefix = unused[0]
-        with torch.no_grad():
-            for name, p in owner.named_parameters(remove_duplicate=False):  # tied parameters remain one tensor
-                if prefix + name in state:
-                    state[prefix + name] = gather(p, p)
-        self._handed_out = [counter_of(each) for each in gathered.values() if keeps and not each.is_inference()]
-
-    def before_step(self, optimizer: Optimizer) -> None:
-        super().before_step(optimizer)
-        if self.lockstep.skipping:
-            return
-        params, replica = parameters_of(optimizer), self.replica
-        if self.buffer_check.is_due(self.lockstep.steps):
-            self.buffer_check.compare(self.lockstep.agree(Call.SYNC, self.buffer_check.checksum(self.lockstep.steps)))
-        replica.late_buffers = replica.buffers.after_step()
-        own = [self.log.order, -self.log.order, len(replica.late_buffers), *(id(p) in self.log.used for p in params)]
-        self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
-        last, first, late, *used = largest.tolist()
-        if last != -first:
-            raise different_parts(self.lockstep)
-        for p, is_used in zip(params, used, strict=True):
-            self.log.used.discard(id(p))
-            if not is_used:  # AdamW would update the parameter even with a zero gradient
-                p.grad = None
-        if late:
-            sync_late_buffers(replica, self.link)
-            self.running = RunningBuffers(replica, self.link)
-        if self.running.count:
-            self.link.all_reduce(self.running.stage(1 / self.link.world))
-            self.running.finish(1.0)
-
     def take_gradients_of(self, skipper: int) -> None:
-        has_some = any(p.grad is not None and bool(local(p.grad).any()) for p in self.params.values())
-        kept = all_gather_object(self.link, has_some)[skipper]
-        if self._before_skip is not None:
-            for name, p in self.params.items():
-                p.grad = self._before_skip.get(name) if kept else None
-        self._before_skip, self.log.order = None, 0
-        for module in self.modules:
+        self.state.end_skip(skipper)
+        self.log.order = 0
+        for module in self.setup.modules:
             forget_forward(module)
 
-    def gradients(self) -> dict[str, Tensor]:
-        return {name: full_tensor(p.grad).cpu() for name, p in self.params.items() if p.grad is not None}
+    def reconcile(self, positions: Sequence[Position]) -> bool:
+        lockstep = self.lockstep
+        calls = {each.call for each in positions}
+        if Call.WHOLE in calls:
+            return self._reconcile_state_dict(positions)
 
-    def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
-        for name, gradient in gradients.items():
-            p = self.params[name]
-            p.grad = distributed_like(gradient, p)
-            self.log.used.add(id(p))
+        # Only a training step can be skipped. Any other use of the model needs all workers.
+        has_stepped = self._stepped_at == lockstep.batches
+        if Call.FORWARD in calls or (Call.PARTS in calls and has_stepped):
+            return lockstep.require_same_call(positions, TOGETHER)
+        if Call.PARTS in calls and Call.BATCH not in calls:
+            return lockstep.require_same_call(positions, f"{SAME_BLOCKS} {TOGETHER}")
 
-    def close(self) -> None:
-        super().close()
-        self.at_end.close()
+        may_proceed = super().reconcile(positions)
+        if lockstep.skipping:
+            self.state.begin_skip()
+        return may_proceed
 
-
-def counter_of(tensor: Tensor) -> tuple[Tensor, int]:
-    """Return an empty tensor that shares the version counter of ``tensor``, and the current version.
-
-    This allows detecting in-place writes to ``tensor`` without keeping its memory alive.
-    """
-    counter = tensor.detach()
-    counter.data = tensor.new_empty(0)
-    return counter, counter._version
-
-
-def shard_model_state(module: nn.Module, state: dict[str, Any], prefix: str) -> None:
-    forget_forward(module)
-    for name, p in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
-        if type(state.get(name)) in (Tensor, nn.Parameter) and state[name].shape == p.shape:
-            state[name] = distributed_like(state[name].detach(), p)
-
-
-def shard_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
-    params = dict(zip((k for group in saved["param_groups"] for k in group["params"]), parameters_of(optimizer)))
-    parts = {
-        k: {key: local_state(optimizer, key, value, params[k]) for key, value in state.items()}
-        for k, state in saved["state"].items()
-    }
-    return saved | {"state": parts}
+    def _reconcile_state_dict(self, positions: Sequence[Position]) -> bool:
+        """Gather the state dict that the lowest rank asks for. Return True if this worker has asked for it too."""
+        if self.skipper is not None:
+            return self.lockstep.require_same_call(positions, TOGETHER)
+        first = next(each for each in positions if each.call is Call.WHOLE)
+        own = positions[self.setup.link.rank]
+        if own.call is Call.WHOLE and own.detail == first.detail:
+            return True
+        self.state_dicts.help_gather(int(first.detail))
+        return False

@@ -18,68 +18,86 @@ from weft.engine.training.optimizers.optimizer_state import options_of
 from weft.errors import Mismatch
 from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.attached.lockstep import Call, Position
-from weft.scripts.attached.training import Training
+from weft.scripts.attached.strategy import Strategy
 from weft.scripts.checksums import are_close
 from weft.scripts.script_model import parameters_of
 
+#: The calls that workers may be making when the others have skipped ahead to the next batch.
+SKIPS = (
+    {Call.BATCH, Call.BACKWARD},
+    {Call.BATCH, Call.PARTS},
+    {Call.BATCH, Call.STEP},
+)
 
-class Synchronous(Training):
-    def start(self) -> None:
-        self._skipper: int | None = None
+
+class SynchronousStrategy(Strategy):
+    """A strategy that keeps the optimizers of all workers in the same state."""
+
+    skipper: int | None = None  # the first rank that has skipped the current batch
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
+        lockstep = self.lockstep
         calls = {each.call for each in positions}
-        if not any(calls == {Call.BATCH, call} for call in (Call.BACKWARD, Call.PARTS, Call.STEP)):
-            return self.lockstep.require_same_call(positions)
+        if calls not in SKIPS:
+            return lockstep.require_same_call(positions)
+
+        # The workers that are still in the batch finish it without communicating.
         skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
-        self._skipper = skippers[0]
+        self.skipper = skippers[0]
         self.recorder.warn(
-            f"Step {self.lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. Variables "
+            f"Step {lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. Variables "
             "that the script updates in the loop, such as a step counter, may now differ between workers. To keep "
             "them equal, write `if run.any(condition): continue`.",
             about="skipping",
         )
-        self.lockstep.skipping = self.link.rank not in skippers
-        return self.lockstep.skipping
+        lockstep.skipping = lockstep.link.rank not in skippers
+        return lockstep.skipping
 
     def end_batch(self) -> None:
         self.lockstep.skipping = False
         self.lockstep.agree(Call.BATCH)
-        if self._skipper is not None:
-            self._follow(self._skipper)
-            self._skipper = None
-        super().end_batch()
+        if self.skipper is not None:
+            self._take_options_of(self.skipper)
+            self.take_gradients_of(self.skipper)
+            self.skipper = None
 
-    def _follow(self, skipper: int) -> None:
-        stateful = {name: found[0] for name, found in self.schedulers_and_scalers().items() if len(found) == 1}
+    def _take_options_of(self, skipper: int) -> None:
+        """Copy the optimizer options, and the state of the schedulers and scalers, from rank ``skipper``."""
+        link = self.lockstep.link
+        stepping = self.optimizers.stepping
+        by_name = self.optimizers.schedulers_and_scalers()
+        stateful = {name: found[0] for name, found in by_name.items() if len(found) == 1}
+
+        # Send the skipper's state.
         own = {
-            "options": [options_of(optimizer) for optimizer in self.stepping],
+            "options": [options_of(optimizer) for optimizer in stepping],
             "others": {name: each.state_dict() for name, each in stateful.items()},
         }
-        state = broadcast_state(self.link, skipper, own if self.link.rank == skipper else None)
-        for optimizer, options in zip(self.stepping, state["options"], strict=True):
+        state = broadcast_state(link, skipper, own if link.rank == skipper else None)
+
+        # Load it on all workers.
+        for optimizer, options in zip(stepping, state["options"], strict=True):
             for group, values in zip(optimizer.param_groups, options, strict=True):
                 group.update(values)
         for name, each in stateful.items():
             each.load_state_dict(state["others"][name])
-        self.take_gradients_of(skipper)
 
     def take_gradients_of(self, skipper: int) -> None:
         """Keep or clear the accumulated gradients, as rank ``skipper`` did when it skipped the step."""
         raise NotImplementedError
 
     def before_step(self, optimizer: Optimizer) -> None:
-        steps = self.lockstep.steps
+        lockstep = self.lockstep
         options = [x for each in options_of(optimizer) for x in numeric_options(each)]
-        # the fourth root keeps small values significant
-        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))
-        if self.lockstep.skipping:
+        own = sum(abs(x) ** 0.25 for x in options)  # the fourth root keeps small values significant
+        checksums = lockstep.agree(Call.STEP, own)
+        if lockstep.skipping:
             for p in parameters_of(optimizer):
                 p.grad = None
-        elif not are_close(rates):
+        elif not are_close(checksums):
             raise Mismatch(
-                f"At step {steps + 1}, the workers' learning rates or other optimizer options differ. Derive them "
-                "from values that are equal on all workers, as in scheduler.step(run.mean(loss)), and not from a "
+                f"At step {lockstep.steps + 1}, the workers' learning rates or other optimizer options differ. Derive "
+                "them from values that are equal on all workers, as in scheduler.step(run.mean(loss)), and not from a "
                 "worker's local loss. For a total over a prepared loader, use run.sum."
             )
 
@@ -92,5 +110,7 @@ class Synchronous(Training):
         if loss is None:
             return None
         loss = torch.as_tensor(loss).detach()
-        losses = self.lockstep.agree(Call.MEAN, float(loss) * self.factor if self.factor else 0.0)
+        factor = self.gradients.factor
+        weighted = float(loss) * factor if factor else 0.0
+        losses = self.lockstep.agree(Call.MEAN, weighted)
         return loss.new_tensor(sum(losses) / len(losses))
