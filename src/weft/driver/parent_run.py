@@ -16,6 +16,7 @@ from weft.events import Event
 from weft.report.exporters import Observer
 from weft.resilience.checkpoint_folder import MANIFEST, checked_manifest, path_of
 from weft.resilience.disk import writing
+from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import INITIAL, RunFolder
 from weft.utils.urls import is_url
 
@@ -41,7 +42,7 @@ def retained(parent: ParentCheckpoint | None, folder: RunFolder) -> Iterator[str
     A run that is still training deletes its old checkpoints, so local files are linked or copied into ``folder``.
     """
     target = folder.path.absolute() / INITIAL
-    shutil.rmtree(target, ignore_errors=True)  # a killed launcher leaves it behind
+    delete_checkpoint(target, "duplicate")  # a killed launcher leaves it behind
     if parent is None or is_url(parent.path):
         yield parent.path if parent else ""
         return
@@ -56,4 +57,4 @@ def retained(parent: ParentCheckpoint | None, folder: RunFolder) -> Iterator[str
                     shutil.copyfile(path_of(source, file), target / file)
         yield str(target)
     finally:
-        shutil.rmtree(target, ignore_errors=True)
+        delete_checkpoint(target, "duplicate")

@@ -10,6 +10,7 @@ from weft.clusters import SCRIPT
 from weft.errors import CheckpointError, ConfigError
 from weft.resilience import checkpoint_folder
 from weft.resilience.checkpoint_files import verified_manifest
+from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import RunFolder
 from weft.utils.disk_usage import size_of
 from weft.utils.urls import is_url
@@ -37,10 +38,8 @@ def prune_run(run_dir: str, keep: int, dry_run: bool, warn: Callable[[str], None
         frozen = checkpoint_folder.unused_frozen(root, ignored=old)
         sizes = {path: size_of(path) for path in old + frozen}
         if not dry_run:
-            for path in old:
-                checkpoint_folder.remove(path)
-            for path in frozen:
-                path.unlink()
+            for path in old + frozen:
+                delete_checkpoint(path, "requested")
             for path in checkpoint_folder.leftovers(root):
                 warn(f"Could not delete {path}, so its space is still in use. Check its permissions.")
     return sizes

@@ -30,6 +30,7 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.storage.bucket import UPLOADS, BucketPath, Location
 from weft.storage.bucket_claim import Claim
+from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import CHECKPOINTS, EVENTS
 from weft.storage.stores import Buffer, Store
 from weft.utils.background import in_parallel
@@ -77,7 +78,8 @@ def publish_upload(
         used = {part.file for each in committed for part in read_encoded_manifest(each).parts}
         files += [root / FROZEN / name for name in frozen.keys() - used if is_frozen(name)]
     claim.check()
-    in_parallel(BucketPath.unlink, [file for file in files if file.name.endswith(".safetensors")])
+    files = [file for file in files if file.name.endswith(".safetensors")]
+    in_parallel(lambda file: delete_checkpoint(file, "superseded"), files)
     claim.url.abort_uploads(rf"{EVENTS}|{CHECKPOINTS}/({NAME.pattern}|{FROZEN})/.*\.safetensors")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -26,6 +25,7 @@ from weft.resilience.checkpoint_folder import (
 )
 from weft.resilience.disk import writing
 from weft.storage.bucket import Location
+from weft.storage.deletion import delete_checkpoint
 from weft.utils.background import in_parallel
 
 _LOCKS: dict[Path, threading.Lock] = {}  # by root, because ``begin`` removes the other staging folders of this process
@@ -42,7 +42,7 @@ def publish_copy(
             manifest = msgspec.structs.replace(manifest, parts=copy_files(Staging(staging)))
             return replace(publish(staging, manifest, keep, spare), seconds=time.perf_counter() - begun)
         except BaseException:
-            shutil.rmtree(staging, ignore_errors=True)
+            delete_checkpoint(staging, "incomplete")
             raise
 
 

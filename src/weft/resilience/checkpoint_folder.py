@@ -9,7 +9,6 @@ import contextlib
 import os
 import re
 import secrets
-import shutil
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator
@@ -26,6 +25,7 @@ from weft.resilience.scoreboard import SCORES
 from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.storage.bucket import BucketPath, Location
+from weft.storage.deletion import delete_checkpoint
 from weft.utils.shell_commands import weft_command
 
 VERSION = 2  # format 1 has no slices and no frozen files, and one checksum per tensor
@@ -120,7 +120,7 @@ def begin(root: Path, step: int) -> Path:
         root.mkdir(parents=True, exist_ok=True)
         fsync_directory(root.parent)
         for leftover in leftovers(root):
-            shutil.rmtree(leftover, ignore_errors=True)
+            delete_checkpoint(leftover, "incomplete")
         staging = root / f".saving-{step:08d}-{os.getpid()}-{secrets.token_hex(4)}"
         staging.mkdir()
     return staging
@@ -175,7 +175,7 @@ def publish(staging: Path, manifest: Manifest, keep: int, spare: Collection[int]
     with writing(root):
         prune(root, path, keep, spare)
         for unused in unused_frozen(root):
-            unused.unlink(missing_ok=True)
+            delete_checkpoint(unused, "superseded")
     return Saved(path, len(data) + sum(part.bytes for part in written), time.perf_counter() - start)
 
 
@@ -197,7 +197,8 @@ def prune(root: Location, newest: Location, keep: int, spare: Collection[int]) -
         if path == newest:
             continue
         if step in kept or (len(kept) >= keep and step not in spare and not (step > own and _looks_intact(path))):
-            remove(path)
+            # In a bucket, ``publish_upload`` deletes the files once the manifest is gone.
+            delete_checkpoint(path / MANIFEST if isinstance(path, BucketPath) else path, "superseded")
         elif _looks_intact(path):
             kept.add(step)
 
@@ -213,19 +214,6 @@ def unused_frozen(root: Path, ignored: Collection[Path] = ()) -> list[Path]:
         except CheckpointError:  # the user may still restore that manifest
             return []
     return [root / FROZEN / name for name in sorted(unused)]
-
-
-def remove(path: Location) -> None:
-    """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
-
-    ``begin`` removes any leftovers. In a bucket, this deletes only the manifest, and ``publish_upload`` the files.
-    """
-    if isinstance(path, BucketPath):
-        return (path / MANIFEST).unlink()
-    aside = path.with_name(f".removing-{path.name}-{secrets.token_hex(4)}")
-    with contextlib.suppress(FileNotFoundError):  # a worker and the launcher may prune at the same time
-        os.rename(path, aside)
-    shutil.rmtree(aside, ignore_errors=True)
 
 
 def list_checkpoints(root: L) -> list[L]:

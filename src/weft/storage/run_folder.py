@@ -24,6 +24,7 @@ from weft.storage.atomic import temporary_path, write_atomically
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.storage.bucket import BucketPath, Location
 from weft.storage.bucket_claim import Claim, newest_claim
+from weft.storage.deletion import Reason, delete_checkpoint
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
@@ -35,11 +36,13 @@ ORIGIN, LEDGER = "origin.json", "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 INITIAL = ".initial"  # the checkpoint of --init-from, while the run may need it
 TRACKERS = "trackers"
+BOOKMARK = "bookmark.json"  # in trackers/NAME/; identifies the tracker's run and the events that it has received
 LOCK = ".lock"
 TOKEN = ".claim"  # identifies this folder in its claims on buckets
 TOKEN_LOCK = ".claim-lock"
-#: What a bucket stores besides checkpoints, in the order of upload. The result marks the run as finished.
+#: What a copy of a run holds besides checkpoints, in the order of copying. The result marks the run as finished.
 STORED_ENTRIES = (ORIGIN, PLAN, DATA, CONFIG, EVENTS, LOGS, SPANS, TENSORBOARD, TRACKERS, TRACE, HANG, RESULT)
+GROWING_ENTRIES = (EVENTS, LOGS, SPANS, TENSORBOARD)  # their files are only appended to
 LOCK_ATTEMPTS = 200
 RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER)
 
@@ -157,12 +160,17 @@ class RunFolder:
         if not self.began:
             self.remove(*{*RUN_FOLDER_ENTRIES, TOKEN, TOKEN_LOCK} - self.preexisting)
 
-    def remove(self, *names: str) -> None:
-        """Remove some entries, and the folder itself if it is then empty."""
+    def remove(self, *names: str, reason: Reason = "incomplete") -> None:
+        """Remove some entries, and the folder itself if it is then empty. ``reason`` applies to checkpoints."""
         for name in names:
             for each in (self.path / name, temporary_path(self.path / name)):
                 with contextlib.suppress(OSError):
-                    shutil.rmtree(each) if each.is_dir() else each.unlink()
+                    if name == CHECKPOINTS:
+                        delete_checkpoint(each, reason)
+                    elif each.is_dir():
+                        shutil.rmtree(each)
+                    else:
+                        each.unlink()
         with contextlib.suppress(OSError):
             self.path.rmdir()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from weft.config import Config
 from weft.cost import AUTO
 from weft.errors import RunFolderError, WeftError
 from weft.resilience.checkpoint_folder import list_checkpoints
+from weft.storage.deletion import delete_checkpoint
 from weft.storage.run_folder import ORIGIN, RunFolder
 
 #: The settings of a copy. It resumes on its own host, unless the user names others.
@@ -35,7 +35,7 @@ def discard_copy(path: Path) -> None:
     with contextlib.suppress(WeftError, OSError):
         if path.is_dir() and folder.origin().resumed_by is None:
             with folder.locked():
-                shutil.rmtree(path)
+                delete_checkpoint(path, "duplicate")
             path.parent.rmdir()
             path.parent.parent.rmdir()
 

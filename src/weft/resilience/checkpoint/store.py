@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -32,6 +31,7 @@ from weft.resilience.checkpoint_folder import (
     read_encoded_manifest,
 )
 from weft.storage.bucket import Location
+from weft.storage.deletion import delete_checkpoint
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
@@ -98,7 +98,7 @@ def save_jointly(
         return write_and_commit(link, parts, write, partial(commit, staging, **known), share_outcome)
     except BaseException:
         if link.rank == 0:
-            shutil.rmtree(staging, ignore_errors=True)
+            delete_checkpoint(staging, "incomplete")
         raise
 
 

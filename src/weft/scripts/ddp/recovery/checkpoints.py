@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +32,7 @@ from weft.scripts.request import has_settings
 from weft.scripts.spec import say
 from weft.storage.atomic import fsync_directory
 from weft.storage.bounded_json import decode_json
+from weft.storage.deletion import delete_checkpoint
 
 MANIFEST = "weft.json"
 
@@ -161,9 +161,9 @@ class Recovery:
         staging.rename(self._folder / f"step-{step:012}")
         fsync_directory(self._folder)
         for old in self._checkpoints()[self.recorder.config.keep :]:
-            old.rename(old.with_name(f"partial-{old.name}"))  # so that a half-deleted one is never loaded
-        for partial in self._folder.glob("partial-*"):
-            shutil.rmtree(partial, ignore_errors=True)
+            delete_checkpoint(old, "superseded")
+        for leftover in [*self._folder.glob("partial-*"), *self._folder.glob(".removing-*")]:
+            delete_checkpoint(leftover, "incomplete")
 
     def _read(self, checkpoint: Path) -> Manifest:
         try:
