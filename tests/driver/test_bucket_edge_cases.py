@@ -51,7 +51,7 @@ def test_a_signal_stops_a_download(s3):
 
 def test_a_slow_upload_after_a_failure_has_no_time_limit(s3, monkeypatch):
     monkeypatch.setattr("weft.driver.supervision.background_saver.DISK_WAITS", 0.1)
-    monkeypatch.setattr("weft.driver.supervision.bucket_copy.RETRY_S", 0)
+    monkeypatch.setattr("weft.driver.supervision.copier.RETRY_S", 0)
     on_requests(s3, "PUT", "manifest.json", lambda: 403, lambda: time.sleep(1))
     train(s3.url, save_every=0)
     assert_trained(s3.url)

@@ -35,7 +35,7 @@ from weft.driver.parent_run import find_parent, retained
 from weft.driver.planning.prepare import prepare
 from weft.driver.restarted_jobs import MACHINES, check_same_command, command_of, find_bucket_run, find_run_folder
 from weft.driver.run_changes import review_changes
-from weft.driver.supervision.run_copy import check_copy
+from weft.driver.supervision.folder_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import to_wire
 from weft.events import Event
@@ -250,7 +250,11 @@ def train(
         if is_restart:
             notes.append("A restarted job keeps its hyperparameters. To apply edited ones, use `weft resume`.")
     origin = msgspec.structs.replace(origin, sources=digests)
-    with exported(config, folder, observer) as observers, contextlib.ExitStack() as stack:
+    with (
+        contextlib.ExitStack() as after_trackers,
+        exported(config, folder, observer) as observers,
+        contextlib.ExitStack() as stack,
+    ):
         if config.copy_folder:
             check_copy(config, folder, resumes)
         found = find_checkpoint(session.local, folder, config, observers) if resumes else None
@@ -283,7 +287,7 @@ def train(
         folder.write(PLAN, prepared.plan)
         if prepared.facts.indexes and not prepared.pattern.workload.has_private_data:
             folder.write(DATA, prepared.facts.indexes)
-        return supervise(prepared, folder, session, observers, interrupts, found, previous, init_from)
+        return supervise(prepared, folder, session, observers, interrupts, found, previous, init_from, after_trackers)
 
 
 def new_name(config: Config, launch: str) -> str:

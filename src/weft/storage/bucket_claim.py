@@ -51,13 +51,13 @@ class Claim:
 
     Attributes:
         is_own_folder: Whether the previous holder used the same local folder, which is therefore up to date.
-        synced: The modification time of each local file or checkpoint when it last equaled the bucket's, by name.
+        synced: The version of each local file or checkpoint when it last equaled the bucket's, by name.
         renewing: Fails with RunFolderError when the claim is lost.
     """
 
     def __init__(self, url: BucketPath, token: str, deadline_s: float) -> None:
         self.url = url
-        self.synced: dict[str, int] = {}
+        self.synced: dict[str, object] = {}
         self.holder = Holder(token, os.uname().nodename, os.getpid())
         self.holder.lease_s = min(max(MIN_LEASE_S, deadline_s), MAX_LEASE_S)
         self._released = threading.Event()

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 import secrets
-import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from weft.config import Config
 from weft.errors import RunFolderError, WeftError
 from weft.storage.bucket import PART_BYTES, UPLOADS, BucketPath, cache_folder
 from weft.storage.bucket_claim import MIN_LEASE_S, Claim
+from weft.storage.deletion import delete_checkpoint
+from weft.storage.run_files import FileDestination, list_files
 from weft.storage.run_folder import (
     CHECKPOINTS,
     CONFIG,
@@ -23,10 +26,9 @@ from weft.storage.run_folder import (
     STORED_ENTRIES,
     TOKEN,
     TOKEN_LOCK,
-    TRACKERS,
     RunFolder,
 )
-from weft.utils.background import in_background, in_parallel
+from weft.utils.background import in_background
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
 
@@ -56,12 +58,12 @@ def connected(folder: RunFolder, config: Config) -> Iterator[None]:
         except WeftError:  # the bucket gets the last events and logs, but must not delay the error
             for claim in folder.claims if folder.began else []:
                 with contextlib.suppress(WeftError, OSError):
-                    in_background(partial(upload_files, folder, claim)).result(MIN_LEASE_S)
+                    in_background(partial(BucketFiles(claim).copy_files, folder.path)).result(MIN_LEASE_S)
             raise
         for claim in folder.claims:
-            upload_files(folder, claim)
+            BucketFiles(claim).copy_files(folder.path)
         if folder.url:
-            shutil.rmtree(folder.checkpoints, ignore_errors=True)
+            delete_checkpoint(folder.checkpoints, "duplicate")
 
 
 def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack: contextlib.ExitStack) -> None:
@@ -80,7 +82,7 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
     # The local folder is outdated if the run has continued elsewhere, was deleted from its bucket, or saved nothing.
     is_resumable = any(folder.checkpoints.iterdir()) and not folder.result()
     if folder.url and not (claims[0].is_own_folder and (folder.url in stored or is_resumable)):
-        folder.remove(CONFIG, *STORED_ENTRIES, CHECKPOINTS)
+        folder.remove(CONFIG, *STORED_ENTRIES, CHECKPOINTS, reason="superseded")
         folder.make()
     has_run = RunFolder.holds_run(folder.path)
     copies = [RunFolder.open(str(url)) for url in stored if not (has_run and url == folder.url)]
@@ -95,7 +97,8 @@ def _connect(folder: RunFolder, urls: list[BucketPath], deadline_s: float, stack
     if stored and not has_run:
         # config.json comes last, because it marks the download as complete.
         folder.download(stored[0], sorted(STORED_ENTRIES, key=CONFIG.__eq__))
-        claims[urls.index(stored[0])].synced = _modification_times(folder, *STORED_ENTRIES)
+        for entry in STORED_ENTRIES:
+            claims[urls.index(stored[0])].synced |= list_files(folder.path, entry)
 
 
 def holds_run(url: BucketPath) -> bool:
@@ -111,26 +114,28 @@ def holds_run(url: BucketPath) -> bool:
     return False
 
 
-def _modification_times(folder: RunFolder, *names: str) -> dict[str, int]:
-    paths = []
-    for name in names:
-        within = "*/bookmark.json" if name == TRACKERS else "**/[!.]*"  # a tracker's own files may hold credentials
-        paths += [folder.path / name, *(folder.path / name).glob(within)]
-    return {str(path.relative_to(folder.path)): path.stat().st_mtime_ns for path in paths if path.is_file()}
+class BucketFiles(FileDestination):
+    """The files of a run in the bucket of ``claim``."""
 
+    threads = UPLOADS
 
-def upload_files(folder: RunFolder, claim: Claim) -> None:
-    """Upload the files that have changed, or that are missing or truncated in the bucket, except for checkpoints."""
-    sizes = claim.url.entries()
+    def __init__(self, claim: Claim) -> None:
+        self.claim = claim
+        self.synced = claim.synced
 
-    def upload(name: str) -> None:
-        path = folder.path / name
-        status = path.stat()
-        if claim.synced.get(name) != status.st_mtime_ns or ("/" not in name and sizes.get(name) != status.st_size):
-            claim.check()
-            with path.open("rb") as file:
-                (claim.url / name).write_chunks(iter(partial(file.read, PART_BYTES), b""), status.st_size)
-            claim.synced[name] = status.st_mtime_ns
+    def put(self, name: str, file: BinaryIO) -> None:
+        def upload() -> None:
+            self.claim.check()
+            size = file.seek(0, os.SEEK_END)
+            file.seek(0)
+            (self.claim.url / name).write_chunks(iter(partial(file.read, PART_BYTES), b""), size)
 
-    for entry in STORED_ENTRIES:
-        in_parallel(claim.url.retry, [partial(upload, name) for name in _modification_times(folder, entry)], UPLOADS)
+        self.claim.url.retry(upload)
+
+    def forget_lost(self) -> None:
+        """Check only the top level, which takes a single request. A truncated object counts as lost."""
+        sizes = self.claim.url.entries()
+        for name in STORED_ENTRIES:
+            version = self.synced.get(name)
+            if isinstance(version, tuple) and version[0] != sizes.get(name):
+                self.synced.pop(name, None)

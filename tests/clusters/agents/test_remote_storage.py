@@ -1,5 +1,7 @@
 """Stores and run files on another host."""
 
+import io
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -27,11 +29,9 @@ def test_only_the_new_part_of_a_growing_file_is_sent(tmp_path, monkeypatch):
         receive_file(tmp_path / "copy", **args)
 
     monkeypatch.setattr(remote_storage, "CHUNK_BYTES", 7)
-    (tmp_path / EVENTS).write_text("the first line\n")
-    offset = send_file(call, tmp_path, EVENTS)
-    (tmp_path / EVENTS).write_text("THE FIRST LINE\nthe second line\n")
+    offset = send_file(call, EVENTS, io.BytesIO(b"the first line\n"))
     for _ in range(2):  # a retry must not append twice
-        send_file(call, tmp_path, EVENTS, offset)
+        send_file(call, EVENTS, io.BytesIO(b"THE FIRST LINE\nthe second line\n"), offset)
     assert (tmp_path / "copy" / EVENTS).read_text() == "the first line\nthe second line\n"
 
 

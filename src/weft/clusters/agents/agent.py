@@ -164,8 +164,8 @@ class RemoteAgent(Agent):
 
     def _send_spans(self, member: int) -> None:
         for path in self.scratch.glob(f"{SPANS}/*-{member}.*"):
-            with contextlib.suppress(OSError, WeftError):  # the trace then lacks this process
-                send_file(lambda op, **args: self.call(op, client=0, **args), self.scratch, f"{SPANS}/{path.name}")
+            with contextlib.suppress(OSError, WeftError), path.open("rb") as file:  # the trace then lacks this process
+                send_file(lambda op, **args: self.call(op, client=0, **args), f"{SPANS}/{path.name}", file)
             path.unlink()
 
     def _handle(self, channel: Channel, op: str, args: dict[str, Any]) -> Any:

@@ -1,12 +1,13 @@
-"""Background saving in the launcher: writes snapshots to disk, and keeps the second copy up to date."""
+"""Background saving in the launcher: writes snapshots to disk, and keeps the run's copies up to date."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import time
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from weft.clusters.agents.session import AgentSession
@@ -14,21 +15,23 @@ from weft.clusters.base import Session
 from weft.driver.newest_checkpoint import NewestCheckpoint, checkpoint_roots, skipped_warning, summary_of
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.bucket_copy import BucketCopy
+from weft.driver.supervision.copier import Copier
+from weft.driver.supervision.folder_copy import FolderCopy
 from weft.driver.supervision.host_copy import HostCopy
-from weft.driver.supervision.run_copy import update_copy
 from weft.driver.supervision.snapshots import Snapshots
-from weft.errors import CheckpointError, RunFolderError
+from weft.errors import CheckpointError
 from weft.events import Event
 from weft.job.spec import SNAPSHOT
 from weft.report.run_log import RunLog
+from weft.report.trackers import UPLOADED, trackers_of
 from weft.resilience.checkpoint_files import verified_manifest
 from weft.resilience.checkpoint_folder import Manifest, Saved, list_checkpoints, step_of
 from weft.resilience.disk import writing
 from weft.resilience.intervals import MIN_DISK_S, background_interval_s, estimated_cost_s
-from weft.storage.run_folder import RunFolder
-from weft.utils.background import in_background
+from weft.storage.run_folder import BOOKMARK, RESULT, TRACKERS, RunFolder
 
 RETRY_S = 0.5
+LAST_UPDATE_S = 20.0  # how long a run that has ended waits for its copy on another host
 DISK_WAITS = 10  # a run's last checkpoint waits this many times --deadline for a full disk
 
 
@@ -40,33 +43,59 @@ class BackgroundSaver(contextlib.ExitStack):
         failures: The number of failures so far, which shortens the interval between writes.
     """
 
-    def __init__(self, prepared: Prepared, folder: RunFolder, session: Session, log: RunLog) -> None:
+    def __init__(
+        self, prepared: Prepared, folder: RunFolder, session: Session, log: RunLog, after_trackers: contextlib.ExitStack
+    ) -> None:
         super().__init__()
-        self.config, self.folder, self.log, self.failures = prepared.config, folder, log, 0
+        config = self.config = prepared.config
+        self.folder = folder
+        self.log = log
+        self.failures = 0
         self.snapshots: Snapshots | None = None
-        self._news = deque[tuple[str, dict[str, str]]]()
+        self._copiers: list[Copier] = []
         if isinstance(session, AgentSession):
             saving = prepared.saving
-            self.snapshots = Snapshots(session, folder, self.config, saving.in_memory)
+            self.snapshots = Snapshots(session, folder, config, saving.in_memory)
             self.callback(self.snapshots.close)
             self.enter_context(session.serving(self.snapshots.handle, folder))
             if (saving.is_adaptive and saving.in_memory) or not session.is_local:
                 self.snapshots.start_keepers()
             # A copy of a private run would not know the budget that is spent later.
             if not (session.is_local or folder.claims or getattr(prepared.pattern, "privacy", None)):
-                host_copy = HostCopy(session, prepared, folder, self.snapshots)
-                self.callback(host_copy.close)
-                self._news = host_copy.pending_events
-        self._buckets = [BucketCopy(claim, self.config, log, self.snapshots) for claim in folder.claims]
+                self._add_host_copy(HostCopy(self.snapshots), after_trackers)
+        for claim in folder.claims:
+            self._copiers.append(Copier(BucketCopy(folder, claim, config.keep, self.snapshots), log))
+        self._to_folder: Copier | None = None
+        if config.copy_folder:
+            self._copy = FolderCopy(folder, config)
+            self._to_folder = Copier(self._copy, log)
+            self._copiers.append(self._to_folder)
+            last = partial(self._copy.copy_files, folder.path, skip=RESULT)
+            after_trackers.callback(self._to_folder.close, last, config.deadline_s)
+
+        # The bookmarks that the trackers have yet to write.
+        self._awaited = [folder.path / TRACKERS / name / BOOKMARK for name in trackers_of(config) if name in UPLOADED]
         self._thread = self.enter_context(ThreadPoolExecutor(1, "background-saver"))
-        self._job: Future[tuple[Saved | None, dict[str, str]]] | None = None
+        self._job: Future[Saved | None] | None = None
         self._cost_s = estimated_cost_s(prepared.saving.nbytes, in_memory=False)
         self._begun = self._written_at = time.monotonic()
-        self._is_copy_due = bool(self.config.copy_folder)
-        self._copier: Future[str] | None = None
-        self._copier_begun = 0.0
         self._intact = set[Path]()
-        self._problems: dict[str, str] = {}  # the latest errors, by destination
+        self._error = ""  # of the latest write to the run folder
+
+    def _add_host_copy(self, copy: HostCopy, after_trackers: contextlib.ExitStack) -> None:
+        copier = Copier(copy, self.log)
+        self._copiers.append(copier)
+
+        @self.callback
+        def send_last_snapshot() -> None:
+            if self.folder.result() is None:
+                copy.is_last = True
+                copier.flush(copier.busy_s + LAST_UPDATE_S)
+
+        @after_trackers.callback
+        def release() -> None:
+            copier.close(copy.release, LAST_UPDATE_S)
+            copy.is_abandoned = True
 
     @property
     def mtbf_s(self) -> float:
@@ -77,25 +106,26 @@ class BackgroundSaver(contextlib.ExitStack):
             self.snapshots.is_restarting = False
         if event.kind == "saved":
             self._on_saved(Path(event.values["path"]))
-            self._is_copy_due = bool(self.config.copy_folder)
 
     def poll(self) -> Saved | None:
         """Report finished work, and start the next write if it is due. Return the new checkpoint, if there is one."""
-        for bucket in self._buckets:
-            bucket.poll()
-        while self._news:
-            kind, values = self._news.popleft()
-            self.log.emit(kind, **values)
+        # A copy needs a new bookmark at once, because the next checkpoint may be far away.
+        if self._awaited and any(map(os.path.exists, self._awaited)):
+            self._awaited = [path for path in self._awaited if not os.path.exists(path)]
+            self._on_change()
+        for copier in self._copiers:
+            copier.poll()
         if self._job is not None and not self._job.done():
             return None
         saved = self._collect()
+        if self.snapshots is not None and self.snapshots.is_restarting and self.snapshots.session.spans_hosts:
+            return saved  # leave the network to the workers
+        if self._to_folder and self._to_folder.job and not self._to_folder.failing_since:
+            return saved  # a write could prune the checkpoint that is being copied
         now = time.monotonic()
         interval_s = background_interval_s(self._cost_s, now - self._begun, self.failures)
-        writes = now - self._written_at >= (MIN_DISK_S if self._problems else interval_s)
-        if self.snapshots is not None and self.snapshots.is_restarting and self.snapshots.session.spans_hosts:
-            writes = False  # leave the network to the workers
-        if writes or self._is_copy_due:
-            self._start(writes, self.config.deadline_s)
+        if now - self._written_at >= (MIN_DISK_S if self._error else interval_s):
+            self._start()
         return saved
 
     def flush(self, should_give_up: Callable[[], bool] = lambda: True) -> None:
@@ -104,16 +134,20 @@ class BackgroundSaver(contextlib.ExitStack):
         If that snapshot is the run's last checkpoint and the disk fails, try again until ``should_give_up`` or a
         timeout, and then raise CheckpointError.
         """
-        wait_s, begun, has_warned = DISK_WAITS * self.config.deadline_s, time.monotonic(), False
+        wait_s = DISK_WAITS * self.config.deadline_s
+        begun = time.monotonic()
+        has_warned = False
         while True:
             self._collect()
-            self._start(writes=True, copy_s=wait_s)
+            self._start()
             self._collect()
+            if self._to_folder:
+                self._to_folder.flush(wait_s)
             snapshot = self.snapshots.newest if self.snapshots else None
-            if "run" not in self._problems or snapshot is None or not snapshot.is_required:
+            if not self._error or snapshot is None or not snapshot.is_required:
                 return
             if should_give_up() or time.monotonic() - begun > wait_s:
-                raise CheckpointError(self._problems["run"])
+                raise CheckpointError(self._error)
             if not has_warned:
                 has_warned = True
                 text = f"The checkpoint of step {snapshot.manifest.step} exists only in memory."
@@ -122,8 +156,9 @@ class BackgroundSaver(contextlib.ExitStack):
             time.sleep(RETRY_S)
 
     def wait_for_uploads(self, should_give_up: Callable[[], bool]) -> None:
-        for bucket in self._buckets:
-            bucket.wait(should_give_up, DISK_WAITS * self.config.deadline_s)
+        for copier in self._copiers:
+            if isinstance(copier.destination, BucketCopy):
+                copier.destination.wait(copier, should_give_up, DISK_WAITS * self.config.deadline_s)
 
     def begin_restart(self) -> None:
         """Pause the background copies, and forget the snapshots that were lost. No worker may be running."""
@@ -139,7 +174,9 @@ class BackgroundSaver(contextlib.ExitStack):
     def newest(self) -> NewestCheckpoint | None:
         """Return the newest snapshot or intact checkpoint, to restart from. Call ``begin_restart`` first."""
         snapshot = self._newest_snapshot()
-        roots = checkpoint_roots(self.folder, self.config)[: 1 if "copy" in self._problems else None]
+        roots = checkpoint_roots(self.folder, self.config)
+        if self._to_folder and self._to_folder.failing_since:
+            roots = roots[:1]  # reading the copy may hang
         on_disk = [path for root in roots for path in _readable(root)[::-1]]
         skipped = []
         for path in sorted(on_disk, key=lambda path: -step_of(path)):
@@ -159,68 +196,47 @@ class BackgroundSaver(contextlib.ExitStack):
 
     def _on_saved(self, path: Path) -> None:
         self._intact.add(path)
-        for bucket in self._buckets:
-            bucket.is_due = True
+        self._on_change()
+
+    def _on_change(self) -> None:
+        for copier in self._copiers:
+            copier.is_due = True
 
     def _newest_snapshot(self) -> Manifest | None:
         snapshot = self.snapshots.newest if self.snapshots else None
         return snapshot.manifest if snapshot else None
 
-    def _start(self, writes: bool, copy_s: float) -> None:
-        self._is_copy_due = False
-        if writes:
-            self._written_at = time.monotonic()
-        self._job = self._thread.submit(self._work, writes, copy_s)
+    def _start(self) -> None:
+        self._written_at = time.monotonic()
+        self._job = self._thread.submit(self._write, self.folder.checkpoints)
 
     def _collect(self) -> Saved | None:
-        """Wait for the current job, and report its checkpoint and any new problem."""
-        if self._job is None:
+        """Wait for the current write, and report its checkpoint or a new error."""
+        job = self._job
+        if job is None:
             return None
-        (saved, problems), self._job = self._job.result(), None
-        for where in problems.keys() - self._problems.keys():
-            self.log.emit("warning", text=f"{problems[where]} Earlier checkpoints are intact, and Weft keeps trying.")
-        self._problems = problems
+        self._job = None
+        saved = None
+        try:
+            saved = job.result()
+            self._error = ""
+        except CheckpointError as error:
+            if not self._error:
+                self.log.emit("warning", text=FolderCopy.warning.format(error.message))
+            self._error = error.message
+
+        # While the run's own disk fails, snapshots go directly to the copy.
+        if self._to_folder:
+            self._copy.rescue = None
+            if self._error:
+                self._copy.rescue = partial(self._write, self._copy.copy.checkpoints)
+                self._to_folder.is_due = True
         if saved is not None:
             self._cost_s = saved.seconds
             self._on_saved(saved.path)
             values = {"path": str(saved.path), "seconds": saved.seconds, "bytes": saved.bytes, "background": True}
             self.log.on_event(Event(kind="saved", role="driver", step=step_of(saved.path), values=values))
         return saved
-
-    def _work(self, writes: bool, copy_s: float) -> tuple[Saved | None, dict[str, str]]:
-        """Return the checkpoint that was written, if any, and the errors by destination. This runs in the thread."""
-        saved, problems = None, {} if writes else {k: text for k, text in self._problems.items() if k == "run"}
-        try:
-            saved = self._write(self.folder.checkpoints) if writes else None
-        except CheckpointError as error:
-            problems["run"] = error.message
-        if self.config.copy_folder and (problem := self._copy("run" in problems, copy_s)):
-            problems["copy"] = problem
-        return saved, problems
-
-    def _copy(self, from_memory: bool, wait_s: float) -> str:
-        """Update the copy, and return the error, if any. A network disk may hang, so this has a thread of its own."""
-        copy = RunFolder(Path(self.config.copy_folder))
-
-        def update() -> str:
-            try:
-                try:
-                    update_copy(self.folder, copy)
-                finally:  # also if the run folder cannot even be read
-                    if from_memory:
-                        self._write(copy.checkpoints)
-            except (CheckpointError, RunFolderError, OSError) as error:
-                return str(error)
-            return ""
-
-        try:
-            if self._copier is not None:
-                self._copier.result(self._copier_begun + wait_s - time.monotonic())
-            self._copier = in_background(update)
-            self._copier_begun = time.monotonic()
-            return self._copier.result(wait_s)
-        except TimeoutError:
-            return f"The copy in {str(copy.path)!r} was not written within {wait_s:g} s."
 
     def _write(self, root: Path) -> Saved | None:
         """Write the newest snapshot to ``root``, unless that already has a checkpoint that is as new."""

@@ -1,136 +1,107 @@
-"""Keeps a bucket up to date while the run trains."""
+"""The copy of a run in a bucket."""
 
 from __future__ import annotations
 
 import contextlib
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
-from weft.config import Config
+from weft.driver.supervision.copier import Copier, Destination, Transfer
 from weft.driver.supervision.snapshots import Snapshots
-from weft.errors import BucketError, Interrupted, WeftError
+from weft.errors import BucketError, Interrupted
 from weft.machine.descriptors import allow_open_files
 from weft.machine.linux import descriptor_path
-from weft.report.run_log import RunLog
 from weft.resilience.bucket_checkpoints import publish_upload, upload_part
 from weft.resilience.checkpoint_folder import list_checkpoints, path_of, read_encoded_manifest, step_of
 from weft.storage.bucket_claim import Claim
-from weft.storage.bucket_run import upload_files
-from weft.storage.run_folder import CHECKPOINTS
+from weft.storage.bucket_run import BucketFiles
+from weft.storage.run_folder import CHECKPOINTS, RunFolder
 from weft.storage.stores import FileStore
-from weft.utils.background import in_background, in_parallel
+from weft.utils.background import in_parallel
 from weft.utils.shell_commands import weft_command
 
-RETRY_S = 2.0
 NOTICE_S = 5.0
 
 
-class BucketCopy:
-    """Uploads the run after each checkpoint. If uploads are slower than saves, it skips to the newest one.
+class BucketCopy(BucketFiles, Destination):
+    """A bucket, which gets the newest and the best checkpoint. If uploads are slower than saves, it skips some."""
 
-    Attributes:
-        is_due: Whether the run has changed since the latest upload began.
-    """
+    warning = "{} Checkpoints stay on this machine, and Weft keeps trying."
+    omitted = ()  # the bucket may be the only place that stores the run
 
-    def __init__(self, claim: Claim, config: Config, log: RunLog, snapshots: Snapshots | None) -> None:
-        self.claim = claim
-        self.keep = config.keep
-        self.log = log
-        self.snapshots = snapshots if snapshots and not snapshots.session.is_local else None
-        self.is_due = True
-        self._job: Future[None] | None = None
-        self._error = ""  # of the latest upload
-        self._failing_since = 0.0
-        self._failed_at = 0.0
-        if self.snapshots is not None:
-            check = partial(self.snapshots.call, method="check_bucket", url=str(claim.url))
-            in_parallel(check, self.snapshots.session.connected_hosts)
+    def __init__(self, folder: RunFolder, claim: Claim, keep: int, snapshots: Snapshots | None) -> None:
+        Destination.__init__(self, folder)
+        BucketFiles.__init__(self, claim)
+        self.keep = keep
+        self.snapshots = None
+        if snapshots and not snapshots.session.is_local:
+            self.snapshots = snapshots
+            check = partial(snapshots.call, method="check_bucket", url=str(claim.url))
+            in_parallel(check, snapshots.session.connected_hosts)
 
-    def poll(self) -> None:
-        """Start the next upload if it is due. Raise RunFolderError if another launcher has taken over the run."""
+    def wants_update(self, copier: Copier) -> bool:
+        return copier.is_due and copier.log.totals.step > 0  # a run that cannot start leaves the URL free
+
+    def stall(self, busy_s: float) -> str:
+        """Also raise RunFolderError if another launcher has taken over the run."""
         if self.claim.renewing.done():
             self.claim.renewing.result()
-        if self._job is not None and self._job.done():
-            try:
-                self._job.result()
-                self._error = ""
-            except (WeftError, OSError) as error:
-                self._error = str(error)
-                self._failed_at = time.monotonic()
-                self.is_due = True
-            self._job = None
+        return f"{self.claim.url} does not respond." if self.claim.is_overdue else ""
 
-        if not (self._error or self.claim.is_overdue):
-            self._failing_since = 0.0
-        elif not self._failing_since:
-            self._failing_since = time.monotonic()
-            problem = self._error or f"{self.claim.url} does not respond."
-            self.log.emit("warning", text=f"{problem} Checkpoints stay on this machine, and Weft keeps trying.")
-
-        if self.is_due and self._job is None and self.log.totals.step:  # a run that cannot start leaves the URL free
-            self.is_due = False
-            self._job = in_background(self._update)
-
-    def wait(self, should_give_up: Callable[[], bool], outage_s: float) -> None:
-        """Wait until the bucket has the last checkpoint, unless it fails for ``outage_s``."""
-        begun = time.monotonic()
-        has_warned = False
-        self.poll()
-        while self._job is not None:
-            now = time.monotonic()
-            if now - begun > NOTICE_S and not has_warned:
-                has_warned = True
-                text = f"Waiting for the last checkpoint to reach {self.claim.url}. A second Ctrl-C cancels the upload."
-                self.log.emit("warning", text=text)
-
-            # While the bucket responds, an upload may take any time, even if the previous one has failed.
-            failed_at = now if self.claim.is_overdue else self._failed_at
-            if should_give_up() or (self._failing_since and failed_at - max(begun, self._failing_since) > outage_s):
-                folder = self.log.folder
-                remedy = "repeat the command" if folder.url else f"run `{weft_command('resume', folder.path)}`"
-                raise (Interrupted if should_give_up() else BucketError)(
-                    f"The last checkpoint has not reached {self.claim.url}. To upload it, {remedy} on this machine."
-                )
-            time.sleep(0.05)
-            self.log.on_idle()
-            self.poll()
-
-    def _update(self) -> None:
-        if self._error:
-            time.sleep(RETRY_S)
-        folder = self.log.folder
+    def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
         stored = [*map(step_of, list_checkpoints(self.claim.url / CHECKPOINTS))]
-        paths = list_checkpoints(folder.checkpoints)
-        with contextlib.ExitStack() as stack:
-            uploads: list[Callable[[], None]] = [partial(upload_files, folder, self.claim)]
-            written = {path.name: path.stat().st_mtime_ns for path in paths[-1:]}
-            if written.items() - self.claim.synced.items():
-                manifest = read_encoded_manifest(paths[-1])
-                upload = self._upload_from_disk(paths[-1], stack)
+        paths = list_checkpoints(self.folder.checkpoints)
+        written = {path.name: path.stat().st_mtime_ns for path in paths[-1:]}
+        if written.items() <= self.synced.items():
+            return []
+        manifest = read_encoded_manifest(paths[-1])
+        upload = self._upload_from_disk(paths[-1], stack)
 
-                # Each host uploads its own files from memory. After a failure, the launcher uploads from disk.
-                if self.snapshots is not None and not self._error:
-                    snapshot = stack.enter_context(self.snapshots.reading())
-                    if snapshot is not None and snapshot.manifest.step >= manifest.step:
-                        manifest = snapshot.manifest
-                        upload = partial(self.snapshots.upload, snapshot, self.claim)
+        # Each host uploads its own files from memory. After a failure, the launcher uploads from disk.
+        if self.snapshots is not None and not is_retry:
+            snapshot = stack.enter_context(self.snapshots.reading())
+            if snapshot is not None and snapshot.manifest.step >= manifest.step:
+                manifest = snapshot.manifest
+                upload = partial(self.snapshots.upload, snapshot, self.claim)
+        transfers: list[Transfer] = [upload, partial(self.synced.update, written)]
 
-                # The checkpoint of --keep-best goes first, because the newest one refers to it.
-                best = {step_of(path): path for path in list_checkpoints(folder.checkpoints)}.get(manifest.best_step)
-                if best and manifest.best_step not in (*stored, manifest.step):
-                    uploads.append(self._upload_from_disk(best, stack))
-                uploads.append(upload)
-            for upload in uploads:
-                upload()
-        self.claim.synced |= written
+        # The checkpoint of --keep-best goes first, because the newest one refers to it.
+        by_step = {step_of(path): path for path in list_checkpoints(self.folder.checkpoints)}
+        best = by_step.get(manifest.best_step)
+        if best and manifest.best_step not in (*stored, manifest.step):
+            transfers.insert(0, self._upload_from_disk(best, stack))
+        return transfers
 
-    def _upload_from_disk(self, path: Path, stack: contextlib.ExitStack) -> Callable[[], None]:
+    def _upload_from_disk(self, path: Path, stack: contextlib.ExitStack) -> Transfer:
         """Return a function that uploads a checkpoint. Its files are opened now, because the run may prune it."""
         manifest = read_encoded_manifest(path)
         allow_open_files(1 << 16)  # a checkpoint has several files per worker
         files = {part.file: stack.enter_context(path_of(path, part.file).open("rb")) for part in manifest.parts}
         source = FileStore(lambda name: descriptor_path(files[name].fileno()))
         return partial(publish_upload, manifest, lambda part, to: upload_part(part, source, to), self.claim, self.keep)
+
+    def wait(self, copier: Copier, should_give_up: Callable[[], bool], outage_s: float) -> None:
+        """Wait until the bucket has the last checkpoint, unless it fails for ``outage_s``."""
+        url = self.claim.url
+        begun = time.monotonic()
+        has_warned = False
+        copier.poll()
+        while copier.job or self.wants_update(copier):
+            now = time.monotonic()
+            if now - begun > NOTICE_S and not has_warned:
+                has_warned = True
+                text = f"Waiting for the last checkpoint to reach {url}. A second Ctrl-C cancels the upload."
+                copier.log.emit("warning", text=text)
+
+            # While the bucket responds, an upload may take any time, even if the previous one has failed.
+            failed_at = now if self.claim.is_overdue else copier.ended
+            if should_give_up() or (copier.failing_since and failed_at - max(begun, copier.failing_since) > outage_s):
+                folder = self.folder
+                remedy = "repeat the command" if folder.url else f"run `{weft_command('resume', folder.path)}`"
+                error = Interrupted if should_give_up() else BucketError
+                raise error(f"The last checkpoint has not reached {url}. To upload it, {remedy} on this machine.")
+            time.sleep(0.05)
+            copier.log.on_idle()
+            copier.poll()

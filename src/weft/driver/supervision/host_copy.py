@@ -1,141 +1,103 @@
-"""Keeps a copy of the run on another host, from which it can be resumed if this one is lost."""
+"""The copy of a run on another host, from which it can be resumed if this one is lost."""
 
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
-from collections import deque
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
-from weft.clusters.agents.remote_storage import WHOLE_FILES, send_file
-from weft.clusters.agents.session import AgentSession, Node
-from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.snapshots import NETWORK_SHARE, Snapshot, Snapshots
-from weft.errors import CheckpointError, DamagedCheckpoint, PeerLost, WeftError
+from weft.clusters.agents.remote_storage import send_file
+from weft.clusters.agents.session import Node
+from weft.driver.supervision.copier import Copier, Destination, Transfer
+from weft.driver.supervision.snapshots import NETWORK_SHARE, POLL_S, Snapshot, Snapshots
+from weft.errors import DamagedCheckpoint, PeerLost, WeftError
 from weft.resilience.checkpoint_folder import list_checkpoints, step_of
-from weft.storage.run_folder import CHECKPOINTS, CONFIG, EVENTS, RunFolder
+from weft.storage.run_files import is_growing
+from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT
 from weft.utils.shell_commands import weft_command
 
-POLL_S, RETRY_S, LAST_UPDATE_S = 0.25, 5.0, 20.0
 MAX_LAG = 0.05  # the share of the run so far by which the copy may lag before a snapshot is sent
 
 
-class HostCopy:
-    """A thread that sends the run's settings, events, checkpoints and newest snapshot to one agent.
+class HostCopy(Destination):
+    """The disk of one agent, called the holder, which gets every checkpoint and some snapshots.
 
     Attributes:
-        pending_events: Events for the run's log, as pairs of a kind and values.
+        is_last: Whether the next update is the last one, which always sends the newest snapshot.
+        is_abandoned: Whether the agents may be serving another run, so that they must not be called.
     """
 
-    def __init__(self, session: AgentSession, prepared: Prepared, folder: RunFolder, snapshots: Snapshots) -> None:
-        self.session, self.prepared, self.folder, self.snapshots = session, prepared, folder, snapshots
-        self.pending_events = deque[tuple[str, dict[str, str]]]()
-        self._identity = {"original": str(folder.path.absolute()), "run_id": folder.origin().id}
+    warning = "Cannot copy the run to another host: {}"
+    silent_errors = (ConnectionError, PeerLost)  # the next update chooses another holder
+    omitted = (*Destination.omitted, ORIGIN, RESULT)  # the origin is sent with the config
+
+    def __init__(self, snapshots: Snapshots) -> None:
+        super().__init__(snapshots.folder)
+        self.snapshots = snapshots
+        self.session = snapshots.session
+        self.is_last = False
+        self.is_abandoned = False
+        self._identity = {"original": str(self.folder.path.absolute()), "run_id": self.folder.origin().id}
         self._holder: Node | None = None
         self._path = ""  # of the copy, or "" if the holder shares the run folder
-        self._sent: dict[str, int] = {}  # by name: a file's modification time or length, or a checkpoint's step
+        self._offsets: dict[str, int] = {}  # of the growing files
         self._step = 0
         self._begun = self._copied_at = time.monotonic()
-        self._closing, self._is_abandoned = threading.Event(), False
-        self._thread = threading.Thread(target=self._run, name="host-copy", daemon=True)
-        self._thread.start()
 
-    def close(self) -> None:
-        """Bring the copy up to date, or delete it if the run has finished."""
-        self._is_abandoned = self.folder.result() is not None  # a transfer in progress would only delay the end
-        self._closing.set()
-        if self._is_abandoned:
-            self.snapshots.close()
-        self._thread.join(LAST_UPDATE_S)
-        self._is_abandoned = True  # the agents may go on to serve another run
+    def wants_update(self, copier: Copier) -> bool:
+        """Update continuously, but leave the network to the workers most of the time."""
+        pause_s = POLL_S
+        if self._holder in self.session.nodes:
+            pause_s = max(POLL_S, (copier.ended - copier.begun) / NETWORK_SHARE)
+        return time.monotonic() > copier.ended + pause_s
 
-    def _run(self) -> None:
-        pause_s, has_warned = 0.0, False
-        while self._pause(pause_s):
-            try:
-                self._choose_holder()
-                begun = time.monotonic()
-                if not self.snapshots.is_restarting:
-                    self._update()
-                pause_s, has_warned = max(POLL_S, (time.monotonic() - begun) / NETWORK_SHARE), False
-            except (ConnectionError, PeerLost):  # the run reports the lost host, and the next update chooses another
-                pause_s = POLL_S
-            except (OSError, WeftError) as error:
-                if not has_warned:
-                    self.pending_events.append(("warning", {"text": f"Cannot copy the run to another host: {error}"}))
-                pause_s, has_warned = RETRY_S, True
+    def plan(self, stack: contextlib.ExitStack, is_retry: bool) -> list[Transfer]:
+        if self._holder not in self.session.nodes:
+            self._choose_holder()
+        if not self._path or (self.snapshots.is_restarting and not self.is_last):
+            return []
+        return [*self.missing_checkpoints(self.synced, self._send_checkpoint), self._send_snapshot]
+
+    def copy_files(self, root: Path, skip: str = "") -> None:
+        if self._path:
+            super().copy_files(root, skip)
+
+    def put(self, name: str, file: BinaryIO) -> None:
+        if name == CONFIG:
+            config = msgspec.to_builtins(self.folder.config())
+            origin = msgspec.to_builtins(self.folder.origin())
+            self._call("settings", config=config, origin=origin, sources=self.session.sources)
+            return
+        offset = send_file(self._call, name, file, self._offsets.get(name, 0))
+        if is_growing(name):
+            self._offsets[name] = offset
+
+    def release(self) -> None:
+        """Send the last files and unlock the copy, or delete it if the run has finished."""
         if self.folder.result() is None:
-            with contextlib.suppress(OSError, WeftError):
-                self._choose_holder()
-                self._update()
-                if self._path:
-                    self._call("release")
+            self.copy_files(self.folder.path)
+            self._call("release")
             return
         for node in {node.host: node for node in reversed(self.session.nodes)}.values():  # also earlier holders
             with contextlib.suppress(OSError, WeftError):
                 if node.channel is not None:
                     node.channel.call("discard", **self._identity)
 
-    def _pause(self, seconds: float) -> bool:
-        """Wait for ``seconds``, which may be minutes, or until the holder is lost. Return False on closing."""
-        until = time.monotonic() + seconds
-        while not self._closing.wait(min(POLL_S, seconds)):
-            if time.monotonic() >= until or self._holder not in (None, *self.session.nodes):
-                return True
-        return False
-
     def _call(self, op: str, **args: object) -> object:
-        if self._is_abandoned:
-            raise ConnectionError(0, "the run has ended")
-        assert self._holder is not None
-        assert self._holder.channel is not None
+        if self.is_abandoned or self._holder is None or self._holder.channel is None:
+            raise ConnectionError(0, "no host holds the copy")
         return self._holder.channel.call(op, **args)
 
-    def _update(self) -> None:
-        if not self._path:
-            return
-        paths = list_checkpoints(self.folder.checkpoints)
-        for path in paths:
-            if path.name not in self._sent:
-                try:
-                    self._copy(path, step_of(path), spare=[*map(step_of, paths)])
-                except CheckpointError as error:
-                    if path.exists() and not isinstance(error, DamagedCheckpoint):  # it was not pruned
-                        raise
-                self._sent[path.name] = step_of(path)
-
-        # Early in a run, snapshots shorten what the copy lacks. Later, the checkpoints do, with less wear on the disk.
-        now = time.monotonic()
-        if now - self._copied_at > MAX_LAG * (now - self._begun) or self._closing.is_set():
-            with self.snapshots.reading() as snapshot:
-                if snapshot is not None and self._is_useful(snapshot):
-                    self._copy(snapshot, snapshot.manifest.step, snapshot.spare)
-        self._send_files()
-
-    def _copy(self, source: Snapshot | Path, step: int, spare: list[int]) -> None:
-        """Have the holder's keeper fetch a snapshot or checkpoint, after the events that lead up to it."""
-        assert self._holder is not None
-        self._send_files()
-        host = self._holder.host
-        root = str(Path(self._path, CHECKPOINTS))
-        files = self.snapshots.locate(source, host)
-        self.snapshots.call(host, "publish", **files, root=root, keep=self.prepared.config.keep, spare=spare)
-        self._step = max(self._step, step)
-        self._copied_at = time.monotonic()
-
-    def _is_useful(self, snapshot: Snapshot) -> bool:
-        """Return True if the snapshot is new, and the copy already has the checkpoint that it names as the best."""
-        needed = [path for path in list_checkpoints(self.folder.checkpoints) if step_of(path) in snapshot.spare]
-        return snapshot.manifest.step > self._step and all(path.name in self._sent for path in needed)
-
     def _choose_holder(self) -> None:
-        if self._holder in self.session.nodes:
-            return
-        self._holder, self._path, self._sent, self._step = self.session.copy_holder(), "", {}, 0
-        if (holder := self._holder) is None:
+        self._path = ""
+        self.synced = {}
+        self._offsets = {}
+        self._step = 0
+        holder = self._holder = self.session.copy_holder()
+        if holder is None:
             return
         try:
             self._path = str(self._call("keep", **self._identity))
@@ -145,17 +107,36 @@ class HostCopy:
         command = weft_command("resume", Path(self._path or self._identity["original"]))
         self.session.announce({"do": "advice", "text": f"To continue, run this on {holder.name}: {command}"})
         if self._path:
-            self._send_files()
-            self.pending_events.append(("copied", {"host": holder.name, "command": command}))
+            self.copy_files(self.folder.path)
+            self.notices.append(("copied", {"host": holder.name, "command": command}))
 
-    def _send_files(self) -> None:
-        for name in (*WHOLE_FILES, CONFIG):
-            if (path := self.folder.path / name).exists() and self._sent.get(name) != (now := path.stat().st_mtime_ns):
-                if name == CONFIG:
-                    config, origin = self.folder.config(), msgspec.to_builtins(self.folder.origin())
-                    sources = self.session.sources
-                    self._call("settings", config=msgspec.to_builtins(config), origin=origin, sources=sources)
-                else:
-                    send_file(self._call, self.folder.path, name)
-                self._sent[name] = now
-        self._sent[EVENTS] = send_file(self._call, self.folder.path, EVENTS, self._sent.get(EVENTS, 0))
+    def _send_checkpoint(self, path: Path, spare: list[int]) -> None:
+        with contextlib.suppress(DamagedCheckpoint):  # another attempt would fail too
+            self._publish(path, step_of(path), spare)
+        self.synced[path.name] = True
+
+    def _send_snapshot(self) -> None:
+        # Early in a run, snapshots shorten what the copy lacks. Later, the checkpoints do, with less wear on the disk.
+        now = time.monotonic()
+        if now - self._copied_at < MAX_LAG * (now - self._begun) and not self.is_last:
+            return
+        with self.snapshots.reading() as snapshot:
+            if snapshot is None or snapshot.manifest.step <= self._step:
+                return
+
+            # The copy must already have the checkpoint that the snapshot names as the best.
+            for path in list_checkpoints(self.folder.checkpoints):
+                if step_of(path) in snapshot.spare and path.name not in self.synced:
+                    return
+            self.copy_files(self.folder.path)
+            self._publish(snapshot, snapshot.manifest.step, snapshot.spare)
+
+    def _publish(self, source: Snapshot | Path, step: int, spare: list[int]) -> None:
+        """Have the holder's keeper fetch a snapshot or checkpoint."""
+        assert self._holder is not None
+        host = self._holder.host
+        root = str(Path(self._path, CHECKPOINTS))
+        files = self.snapshots.locate(source, host)
+        self.snapshots.call(host, "publish", **files, root=root, keep=self.snapshots.config.keep, spare=spare)
+        self._step = max(self._step, step)
+        self._copied_at = time.monotonic()

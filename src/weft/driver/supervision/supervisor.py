@@ -39,11 +39,13 @@ def supervise(
     found: NewestCheckpoint | None,
     previous: Config,
     init_from: str,
+    after_trackers: contextlib.ExitStack,
 ) -> RunResult:
     """Start the processes, supervise them to the end, and return the result.
 
     ``found`` is the checkpoint to resume from, if any, and ``previous`` holds the settings before the resume. Raises
     MemberFailed if a process fails and the run cannot be restarted, and Interrupted if the user stops it.
+    The caller closes ``after_trackers`` once the trackers have ended, which gives the copies their final bookmarks.
     """
     config = prepared.config
     started = time.monotonic()
@@ -55,7 +57,7 @@ def supervise(
         with (
             open_join_server(prepared) as join_server,
             open_resizer(prepared, folder, session, log) as resizer,
-            BackgroundSaver(prepared, folder, session, log) as saver,
+            BackgroundSaver(prepared, folder, session, log, after_trackers) as saver,
         ):
             limit = RestartLimit(config, prepared.pattern.roles(config.workers))
             pause_at = pause_step(interrupts.pause_at, prepared, first_step)

@@ -19,7 +19,7 @@ from weft.report.trackers.settings import settings_of
 from weft.report.trackers.upload_process import one_line_error, tracker_folder
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
-from weft.storage.run_folder import REPORT, RunFolder
+from weft.storage.run_folder import BOOKMARK, REPORT, RunFolder
 from weft.utils.safe_text import hide_passwords
 
 BATCH_EVENTS = 200
@@ -73,7 +73,7 @@ class TrackerUpload:
 
     def __init__(self, tracker: str, folder: RunFolder, notify: Callable[[str, str], None]) -> None:
         self._tracker, self._folder, self._notify = tracker, folder, notify
-        self._path = tracker_folder(folder, tracker) / "bookmark.json"
+        self._path = tracker_folder(folder, tracker) / BOOKMARK
         before = decode_json(self._path.read_bytes(), Bookmark) if self._path.exists() else Bookmark()
         self._run = open_run(tracker, folder, before.identity)
         self._sent = before.sent if self._run.identity.get("id") == before.identity.get("id") else 0
