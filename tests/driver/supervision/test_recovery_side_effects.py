@@ -178,3 +178,11 @@ def test_a_run_that_cannot_be_planned_again_keeps_its_newest_snapshot(tmp_path, 
     with pytest.raises(MemberFailed, match="preflight"):
         weft.run(task, **JOB | {"workers": 3}, run_dir=tmp_path / "run", observer=watch)
     assert events_of(tmp_path / "run", "saved")[-1].step == watch.values("restarted")[-1]["from_step"]
+
+
+def test_snapshots_go_to_the_copy_while_the_run_cannot_write_checkpoints(tmp_path, unplug):
+    run = tmp_path / "run"
+    watch = AtSteps({20: lambda _: unplug(run / "checkpoints"), 70: send(signal.SIGKILL, 1)})
+    with pytest.raises(MemberFailed):
+        weft.run(Slow(), **JOB, restarts=0, checkpoint_copy=tmp_path / "copy", run_dir=run, observer=watch)
+    assert weft.resume(tmp_path / "copy", task=Slow()).resumed_at > 20

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -85,7 +86,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         lines.append(f"(then, because of it: {'; '.join(echoes)})")
     if reason:
         lines.append(f"Not restarted: {reason}.")
-    if any(folder.checkpoints.glob("step-*")):
+    if glob.glob("step-*", root_dir=folder.checkpoints):  # unlike Path.glob, this tolerates a failed disk
         lines.append(f"Resume from the latest checkpoint with: {weft_command('resume', folder.location)}")
     if hang is not None:
         lines.append(f"The last activity of each rank is in {folder.path / HANG}")
