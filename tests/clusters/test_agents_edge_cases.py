@@ -11,10 +11,10 @@ import pytest
 from tests.support.ssh_runs import TASK, Run, assert_clean, assert_equals_one_host, output_of
 
 from weft.clusters.agents.kept_copy import KeptCopy
-from weft.clusters.pinned_sources import read_sources
 from weft.config import Config, TaskRef
 from weft.job import validation
 from weft.storage.run_folder import ORIGIN, RunFolder
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.run_origin import Origin
 
 ON_SHARDS = """

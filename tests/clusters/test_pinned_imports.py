@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from weft.clusters.pinned_sources import pin, read_sources
 from weft.config import TaskRef
+from weft.user_code.pinned_sources import pin, read_sources
 
 
 @pytest.fixture

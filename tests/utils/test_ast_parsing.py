@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from tests.support.reference import Regression
 
-from weft.clusters.pinned_sources import read_sources
 from weft.config import TaskRef
 from weft.job.task_digest import code_of
 from weft.job.task_source import task_names
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.ast_parsing import thread_safe_parsing
 
 READERS = {

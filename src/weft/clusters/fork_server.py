@@ -42,7 +42,6 @@ from weft.clusters.forked_process import DUMP_STACK, STOP, ForkedProcessHandle, 
 from weft.clusters.links import GroupTransport, namespace_for
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import NetworkNamespace
-from weft.clusters.pinned_sources import pin
 from weft.clusters.respawn_state import RespawnState
 from weft.clusters.worker_output import Capture, open_captures
 from weft.comm.flight_recorder import CallBoard
@@ -51,6 +50,7 @@ from weft.machine.child_processes import handle_stop_signals, kill_trees, surviv
 from weft.machine.descriptors import nonblocking_pipe, wait_ready
 from weft.machine.linux import adopt_orphans, die_with_parent, process_state
 from weft.settings.options import load_validator
+from weft.user_code.pinned_sources import pin
 from weft.utils.python_versions import default_to_fork
 
 DUMP_S = 0.5  # timeout for stack dumps

@@ -29,12 +29,12 @@ from weft.clusters.channel import Channel, silence_for
 from weft.clusters.fork_server_client import here, spawner_thread
 from weft.clusters.host_list import parse_hosts
 from weft.clusters.message_pipe import Pipe
-from weft.clusters.pinned_sources import read_sources
 from weft.comm.tls import key_in_memory, new_key
 from weft.config import Config
 from weft.errors import ConfigError, WeftError
 from weft.machine.child_processes import handle_stop_signals
 from weft.machine.linux import die_with_parent
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 

@@ -25,11 +25,11 @@ from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
-from weft.job.task_loading import check_not_imported
 from weft.plan import Plan
 from weft.report.audience import ApiObserver
 from weft.report.exporters import Observer
 from weft.storage.run_folder import RunFolder
+from weft.user_code.importing import check_not_imported
 
 if TYPE_CHECKING:
     from weft.comm.fault_injection import Fault

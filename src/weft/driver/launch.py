@@ -25,7 +25,6 @@ from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
-from weft.clusters.pinned_sources import read_sources
 from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.finished_runs import reopen
@@ -46,6 +45,7 @@ from weft.patterns import registry
 from weft.report.exporters import Observer, exported
 from weft.storage.bucket_run import connected, holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
 

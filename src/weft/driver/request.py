@@ -21,6 +21,7 @@ from weft.job.references import make_task_ref, name_pattern
 from weft.patterns import registry
 from weft.report.trackers import check_trackers, parse_trackers
 from weft.storage.bucket import absolute
+from weft.user_code.importing import check_not_imported
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -44,8 +45,6 @@ def make_config(
 
     Extra keyword arguments are passed to ``Config``.
     """
-    from weft.job.task_loading import check_not_imported
-
     check_not_imported()
 
     # Convert the arguments to the form in which Config stores them.

@@ -65,7 +65,7 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         )
 
     # Anything else names a class in a file or module.
-    from weft.job.task_loading import check_file, find_class
+    from weft.job.task_loading import TASK_IMPORTER, find_class
 
     reject_urls(task=task)
     if task.endswith(":") or ":" not in task:
@@ -79,7 +79,7 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
             f"instead of the name: {name}()."
         )
     if place.endswith(".py"):
-        place = str(check_file(place).resolve())  # the run may be resumed from another directory
+        place = str(TASK_IMPORTER.check_file(place).resolve())  # the run may be resumed from another directory
     return TaskRef(
         name=name,
         target=f"{place}:{name}",

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from weft.clusters.pinned_sources import INSTALLED
 from weft.config import TaskRef
 from weft.tasks.identity import identity_of
+from weft.user_code.pinned_sources import INSTALLED
 from weft.utils.ast_parsing import thread_safe_parsing
 from weft.utils.run_record import CodeVersion, code_version, hash_sources
 

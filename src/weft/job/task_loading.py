@@ -2,39 +2,20 @@
 
 from __future__ import annotations
 
-import difflib
-import importlib
-import importlib.util
-import sys
-import traceback
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
-from weft.clusters.pinned_sources import PINNED, PinnedLoader
 from weft.config import TaskRef
-from weft.errors import TaskError, UnknownName, WeftError
+from weft.errors import TaskError, UnknownName
 from weft.job.task_source import REQUIRED, source_of, task_names
 from weft.settings.options import CommandLineOptions, construct, convert, defaults_of
 from weft.task import Task
-from weft.utils.python_versions import default_to_fork, signature
+from weft.user_code.importing import Importer, importing
+from weft.utils.python_versions import signature
 from weft.utils.shell_commands import weft_command
-from weft.utils.tracebacks import for_user
 
-#: True while a task's code is being imported.
-IMPORTING: ContextVar[bool] = ContextVar("importing", default=False)
-
-
-@contextmanager
-def _importing() -> Iterator[None]:
-    token = IMPORTING.set(True)
-    try:
-        yield
-    finally:
-        IMPORTING.reset(token)
+TASK_IMPORTER = Importer("task", TaskError)
 
 
 def load_task(ref: TaskRef, pinned: Mapping[str, Any] | None = None) -> Task:
@@ -42,7 +23,7 @@ def load_task(ref: TaskRef, pinned: Mapping[str, Any] | None = None) -> Task:
     if ref.pickled:
         import cloudpickle
 
-        with _importing():
+        with importing():
             task = cloudpickle.loads(ref.pickled)
     else:
         cls = load_class(ref.target)
@@ -78,8 +59,10 @@ def load_class(target: str) -> type:
     place, colon, name = target.rpartition(":")
     if not colon:
         raise TaskError(f"Task {target!r} has no class name. Write path/to/file.py:MyTask or package.module:MyTask.")
-    with _importing():
-        module = _load_file(Path(place)) if place.endswith(".py") else _load_module(place)
+    if place.endswith(".py"):
+        module = TASK_IMPORTER.import_file(place, f"weft_task_{Path(place).stem}")
+    else:
+        module = TASK_IMPORTER.import_module(place)
     found = getattr(module, name, None)
     if not isinstance(found, type):
         classes = {k: v for k, v in vars(module).items() if isinstance(v, type) and v.__module__ == module.__name__}
@@ -98,13 +81,13 @@ def find_class(task: str) -> str:
     no task. Raises TaskError if ``task`` is a file that defines no task, or if several tasks are defined.
     """
     place = task.removesuffix(":")
-    path = check_file(place) if place.endswith(".py") else source_of(place)
+    path = TASK_IMPORTER.check_file(place) if place.endswith(".py") else source_of(place)
     if path is None:
         return ""
     try:
         names = task_names(path.read_bytes(), str(path))
     except (SyntaxError, ValueError) as error:
-        raise _import_failed(str(path), error.with_traceback(None)) from None
+        raise TASK_IMPORTER.failure(str(path), error.with_traceback(None)) from None
     except OSError as error:
         raise TaskError(f"Cannot read {place!r}: {error.strerror}.") from error
     if not names and not place.endswith(".py"):  # the name matches an unrelated module
@@ -118,20 +101,6 @@ def find_class(task: str) -> str:
         example = weft_command("run", f"{place}:{names[0]}")
         raise TaskError(f"{place!r} defines {len(names)} tasks: {', '.join(names)}. Select one, as in {example}")
     return f"{place}:{names[0]}"
-
-
-def check_file(place: str) -> Path:
-    path = Path(place)
-    if place in PINNED or path.is_file():
-        return path
-    what = f"{place!r} is a folder" if path.is_dir() else f"There is no file {place!r}"
-    raise TaskError(f"{what}{_suggest_file(path)}. Pass the path of a Python file, as in tasks/mine.py:MyTask.")
-
-
-def _suggest_file(path: Path) -> str:
-    """Suggest a Python file with a similar name in the same folder, or return ""."""
-    near = difflib.get_close_matches(path.name, [each.name for each in path.parent.glob("*.py")], n=1)
-    return f" (did you mean {str(path.with_name(near[0]))!r}?)" if near else ""
 
 
 def check_task(task: Any) -> None:
@@ -180,55 +149,3 @@ def check_arguments(task: Task) -> None:
             ) from None
         except ValueError:  # a builtin without a signature
             continue
-
-
-def _load_file(path: Path) -> ModuleType:
-    check_file(str(path))
-    name = f"weft_task_{path.stem}"
-    loader = PinnedLoader(name, str(path))
-    spec = importlib.util.spec_from_file_location(name, path, loader=loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module
-    default_to_fork()  # a new interpreter cannot import the module by this name
-    folder = str(path.resolve().parent)
-    if folder not in sys.path:
-        sys.path.insert(0, folder)  # like `python file.py`, so that a task can import sibling modules
-    try:
-        loader.exec_module(module)
-    except BaseException as error:
-        del sys.modules[name]
-        raise _import_failed(str(path), error) from error
-    return module
-
-
-def _load_module(name: str) -> ModuleType:
-    try:
-        return importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name and (name == error.name or name.startswith(error.name + ".")):
-            raise TaskError(
-                f"There is no module {name!r}. Pass a built-in task, package.module:Class or path/to/file.py:Class."
-            ) from error
-        raise _import_failed(name, error) from error
-    except Exception as error:
-        raise _import_failed(name, error) from error
-
-
-def _import_failed(what: str, error: BaseException) -> WeftError:
-    frames = traceback.extract_tb(error.__traceback__)
-    own = [
-        f for f in frames if f.filename != __file__ and f.name != "get_code" and not f.filename.startswith("<frozen")
-    ]
-    lines = traceback.format_list(own) + traceback.format_exception_only(error)
-    return TaskError(f"{what} raised {type(error).__name__} on import:\n{for_user(''.join(lines))}".rstrip())
-
-
-def check_not_imported() -> None:
-    """Raise TaskError if a run is started while a task is being imported, because every worker would start it too."""
-    if IMPORTING.get():
-        lines = [f"{f.filename}, line {f.lineno}," for f in traceback.extract_stack() if f.name == "<module>"]
-        raise TaskError(
-            f"{lines[-1] if lines else 'The task'} starts a run when it is imported, and every worker imports it. "
-            'Move that call under `if __name__ == "__main__":`.'
-        )

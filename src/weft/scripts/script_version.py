@@ -6,10 +6,10 @@ import os
 import sys
 from pathlib import Path
 
-from weft.clusters.pinned_sources import INSTALLED, read_sources
 from weft.config import TaskRef
 from weft.job.task_source import source_of
 from weft.scripts.spec import ScriptSpec
+from weft.user_code.pinned_sources import INSTALLED, read_sources
 from weft.utils.run_record import CodeVersion, code_version
 
 

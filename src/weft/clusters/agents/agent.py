@@ -20,11 +20,11 @@ from weft.clusters.agents.remote_storage import receive_file, send_file
 from weft.clusters.channel import Channel
 from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.gateway import Call, Gateway
-from weft.clusters.pinned_sources import read_sources
 from weft.config import TaskRef
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, SPANS
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 

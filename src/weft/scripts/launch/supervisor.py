@@ -18,7 +18,6 @@ from weft.clusters.agents.session import AgentSession, LocalSession
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Printed, Streams
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.interrupts import Interrupts
-from weft.clusters.pinned_sources import read_sources
 from weft.clusters.process_monitor import Polled, ProcessMonitor
 from weft.clusters.ssh import SshSession
 from weft.config import Config, TaskRef
@@ -31,6 +30,7 @@ from weft.scripts.script_log import ScriptLog
 from weft.scripts.script_version import script_version
 from weft.scripts.spec import DEADLINE_S, ScriptSpec, say
 from weft.storage.run_folder import RunFolder
+from weft.user_code.pinned_sources import read_sources
 from weft.utils.shell_commands import as_argument
 
 logger = logging.getLogger(__name__)

@@ -1,0 +1,1 @@
+"""Imports the files that define users' tasks and patterns, as they were when the run started."""
