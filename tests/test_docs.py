@@ -345,6 +345,11 @@ def test_streams_as_documented(block: Block, tmp_path: Path, monkeypatch: pytest
     assert weft.run(task, workers=2, batch=8, steps=2, partition="shards", cluster="inprocess").loss >= 0
 
 
+def test_the_documented_pattern_is_the_example_file() -> None:
+    (code,) = [block.text for block in blocks() if (block.page, block.kind) == ("add_a_pattern.md", "python")]
+    assert (ROOT / "examples" / "elastic_averaging.py").read_text().endswith(f'"""\n\n{code}')
+
+
 def test_the_page_of_options_is_current() -> None:
     make_options = runpy.run_path(str(ROOT / "docs" / "make_options.py"))
     assert (ROOT / "docs" / "options.md").read_text() == make_options["page"](), "python docs/make_options.py"

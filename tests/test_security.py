@@ -126,6 +126,70 @@ def test_reading_commands_do_not_import_the_task(task: Path, run: Path, command:
     assert not task.with_name("imported").exists()
 
 
+PATTERN = """
+from pathlib import Path
+import weft
+
+Path(__file__).with_name("imported").touch()
+
+class Alone(weft.CustomPattern):
+    pass
+"""
+
+
+@pytest.fixture(scope="module")
+def run_of_own_pattern(tmp_path_factory: pytest.TempPathFactory) -> weft.RunResult:
+    path = tmp_path_factory.mktemp("pattern") / "alone.py"
+    path.write_text(PATTERN)
+    options = {"cluster": "inprocess", "steps": 2, "trace": True}
+    return weft.run("digits-mlp", f"{path}:Alone", run_dir=path.with_name("run"), **options)
+
+
+@pytest.fixture
+def import_mark(run_of_own_pattern: weft.RunResult, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file that appears if this process imports the pattern again."""
+    monkeypatch.setattr("weft.patterns.user_patterns._files", {})
+    mark = Path(run_of_own_pattern.run_dir).with_name("imported")
+    mark.unlink(missing_ok=True)
+    return mark
+
+
+@pytest.mark.ci
+def test_reading_commands_do_not_import_the_pattern(run_of_own_pattern: weft.RunResult, import_mark: Path) -> None:
+    for command in [
+        *("report run", "report run run", "export run", "diff run run", "trace run", "runs ."),
+        *("ckpt list run", "ckpt verify run", "ckpt prune run --keep 1"),
+    ]:
+        weft_command(*command.split(), cwd=import_mark.parent, check=True)
+        assert not import_mark.exists(), command
+    run_of_own_pattern.history()
+    run_of_own_pattern.report()
+    assert not import_mark.exists()
+    run_of_own_pattern.model()
+    assert import_mark.exists()
+
+
+@pytest.mark.ci
+def test_a_nested_pattern_or_a_study_imports_nothing(run: Path, import_mark: Path, tmp_path: Path) -> None:
+    reference = f"{import_mark.with_name('alone.py')}:Alone"
+    config = json.loads((run / "config.json").read_text())
+    config |= {"pattern": "localsgd", "pattern_options": {"within": {"kind": reference}}}
+    (run / "config.json").write_text(json.dumps(config))
+    assert "Unknown pattern" in output_of("export", run)
+    with pytest.raises(ConfigError, match="only built-in patterns"):
+        weft.tune("digits-mlp", {"lr": "0.1,0.2"}, pattern=reference, study=tmp_path / "study")
+    assert not import_mark.exists()
+
+
+def test_a_stored_pattern_cannot_construct_other_classes(run: Path) -> None:
+    mark = run.with_name("mark")
+    config = json.loads((run / "config.json").read_text())
+    config |= {"pattern": "logging:FileHandler", "pattern_options": {"filename": str(mark)}}
+    (run / "config.json").write_text(json.dumps(config))
+    assert "FileHandler is not a pattern" in output_of("resume", run)
+    assert not mark.exists()
+
+
 # -- passwords
 
 

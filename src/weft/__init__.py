@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from weft.finished_run.model_export import export as export
     from weft.job.result import history as history
     from weft.patterns.allreduce.pattern import AllReduce as AllReduce
+    from weft.patterns.custom.pattern import CustomPattern as CustomPattern
+    from weft.patterns.custom.worker import Worker as Worker
     from weft.patterns.federated.device_simulation import Devices as Devices
     from weft.patterns.federated.options import Personal as Personal
     from weft.patterns.federated.options import Server as Server
@@ -56,6 +58,7 @@ _HOMES = {
     "AllReduce": "weft.patterns.allreduce.pattern",
     "Combine": "weft.aggregate.combine",
     "ConfigError": "weft.errors",
+    "CustomPattern": "weft.patterns.custom.pattern",
     "Defaults": "weft.task",
     "Devices": "weft.patterns.federated.device_simulation",
     "Federated": "weft.patterns.federated.pattern",
@@ -81,6 +84,7 @@ _HOMES = {
     "Tensor": "weft.patterns.model_parallel.tensor_pattern",
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
+    "Worker": "weft.patterns.custom.worker",
     "attach": "weft.scripts.api",
     "chaos": "weft.tools.chaos.api",
     "compare": "weft.tools.comparison.api",

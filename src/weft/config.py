@@ -60,7 +60,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The complete settings of a run."""
 
     task: TaskRef
-    pattern: str
+    pattern: str  # a built-in name, or a reference to a class
     pattern_options: dict[str, Any] = {}
     workers: int = 1
     hosts: str = ""  # the machines to reach through ssh, with their numbers of workers, as in "a:1,b:4"
@@ -114,6 +114,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     gathers_bf16: bool = False
     # Whether the random numbers of loading are keyed by example. A run that started without it uses the worker's.
     keys_examples: bool = False
+
+    @property
+    def pattern_name(self) -> str:
+        """The pattern's name for display. For a reference, it is the name of the class."""
+        return self.pattern.rpartition(":")[2]
 
     @property
     def copy_folder(self) -> str:
@@ -180,6 +185,16 @@ CHAOS_SETTINGS = (
 )
 
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence
+
+
+def is_reference(pattern: str) -> bool:
+    """Return True if ``pattern`` names a user's file or module instead of a built-in pattern."""
+    return ":" in pattern or pattern.endswith(".py")
+
+
+def same_class(first: str, second: str) -> bool:
+    """Return True for two references to a class of the same name, such as a file and its copy on another host."""
+    return is_reference(first) and is_reference(second) and first.rpartition(":")[2] == second.rpartition(":")[2]
 
 
 def part_of(rank: int) -> str:

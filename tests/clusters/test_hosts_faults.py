@@ -3,6 +3,7 @@
 import shlex
 import signal
 import time
+from pathlib import Path
 
 import pytest
 from tests.support.ssh_runs import (
@@ -155,6 +156,31 @@ def test_the_copy_resumes_after_the_loss_of_the_first_host(hosts, pattern, more)
     assert [event.values["step"] for event in events_in(copy) if event.kind == "resumed"][-1] > 0
     assert_undisturbed(copy)
     assert_clean(c)
+
+
+def test_a_pattern_file_reaches_the_other_hosts_and_the_copy(hosts):
+    """Only the first host has the file. After it is lost, the copy on another host resumes with the pinned code."""
+    a, b, _ = hosts
+    example = Path(__file__).parents[2] / "examples" / "elastic_averaging.py"
+    a.path("mine.py").write_text(example.read_text())
+    command = "compare task.py -p allreduce,mine.py --hosts a,b --rounds 1 --steps 8"
+    compared = output_of(a.weft(*command.split()))
+    assert "mine.py" in compared
+    assert "failed" not in compared
+
+    run = training(a, "mine.py:ElasticAveraging", names="a,b")
+    (copied,) = run.events("copied")
+    _, *arguments = shlex.split(copied["command"])
+    copy = b.path(arguments[-1])
+    run.wait_until(lambda: step_in(copy) >= 12)
+    seen = step_in(copy)
+    run.wait_until(lambda: step_in(copy) > seen)
+    a.destroy()
+    run.finish(-signal.SIGKILL)
+    assert_idle(b)
+    output_of(b.weft(*arguments, "--hosts", "b,c"))
+    assert [event.values["step"] for event in events_in(copy) if event.kind == "resumed"][-1] > 0
+    assert_equals_one_host(copy, f"-w 2 {STEPS} -p {example}")
 
 
 @pytest.mark.parametrize("isolated", [0, 1], ids=["the first host", "the host with the copy"])

@@ -119,6 +119,16 @@ def test_two_updates_are_not_summed_and_the_site_with_a_missing_value_is_told(co
     assert not any(b"Unmasking" in data or b"example 31" in data for _, data in consortium.sent)
 
 
+@pytest.mark.parametrize("option", ["kind", "pattern", "within", "server"])
+def test_a_server_cannot_make_a_site_import_a_pattern(consortium, tmp_path, option):
+    (tmp_path / "mine.py").write_text("open(__file__ + '.imported', 'w').close()")
+    consortium.start_site("north")
+    offer = consortium.make_server(Federated(rounds=1)).offer
+    offer = msgspec.structs.replace(offer, options=offer.options | {option: f"{tmp_path / 'mine.py'}:Mine"})
+    assert option in consortium.ask({"north": offer})["north"].body.reason
+    assert not (tmp_path / "mine.py.imported").exists()
+
+
 def test_another_protocol_version_is_named(consortium):
     consortium.start_site("north")
     offer = msgspec.structs.replace(consortium.make_server(Federated(rounds=1)).offer, version=1)

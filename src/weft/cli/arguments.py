@@ -26,7 +26,10 @@ TaskArgument = Annotated[
         )
     ),
 ]
-PatternOption = Annotated[str, typer.Option("--pattern", "-p", help="The training pattern (see `weft patterns`).")]
+PatternOption = Annotated[
+    str,
+    typer.Option("--pattern", "-p", help="The training pattern (see `weft patterns`), or your own as FILE.py:CLASS."),
+]
 TaskSettings = Annotated[
     list[str],
     typer.Option(

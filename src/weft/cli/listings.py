@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import typer
 
@@ -29,14 +29,17 @@ def tasks(name: Annotated[str | None, typer.Argument(help="Show only this task."
 
 def patterns(name: Annotated[str | None, typer.Argument(help="Show only this pattern.")] = None) -> None:
     """List the training patterns and their options."""
-    from weft.patterns.registry import PATTERNS
+    from weft.config import is_reference
+    from weft.patterns.registry import PATTERNS, class_of
+    from weft.patterns.user_patterns import full_reference
     from weft.report.terminal import render_patterns
     from weft.settings.options import describe
 
-    rows = [
-        {"name": n, "tier": p.tier, "summary": p.summary, "options": describe(p)}
-        for n, p in _chosen(name, "pattern", PATTERNS).items()
-    ]
+    if name is not None and is_reference(name):
+        chosen: Mapping[str, Any] = {name: class_of(full_reference(name))}
+    else:
+        chosen = _chosen(name, "pattern", PATTERNS)
+    rows = [{"name": n, "tier": p.tier, "summary": p.summary, "options": describe(p)} for n, p in chosen.items()]
     PipedConsole().print(render_patterns(rows))
 
 

@@ -38,7 +38,7 @@ def compare(
             "-p",
             help=(
                 "The patterns to compare: all, or a comma-separated list with options, as in "
-                "allreduce,localsgd:every=10,allreduce:compress=topk:0.01."
+                "allreduce,localsgd:every=10,allreduce:compress=topk:0.01. Add your own as FILE.py:CLASS."
             ),
         ),
     ] = "all",

@@ -25,6 +25,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
+from weft.patterns.user_patterns import forget_edited_files
 from weft.plan import Plan
 from weft.report.audience import ApiObserver
 from weft.report.exporters import Observer
@@ -254,6 +255,7 @@ def resume(
     }
     settings["faults"] = [f.to_dict() for f in faults]
     check_not_imported()
+    forget_edited_files()
 
     # Under torchrun, only the first host needs the run folder.
     if cluster in (None, "auto", "torchrun") and rank_here() and not RunFolder.holds_run(Path(run_dir)):

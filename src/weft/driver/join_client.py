@@ -135,7 +135,7 @@ class JoinRedirector:
         if self.at is not None and not has_peers:
             raise Incompatible(
                 "--join-at is supported only when joining a gossip run, where new workers can join through any peer. "
-                f"This run uses the pattern {config.pattern!r}. Remove --join-at."
+                f"This run uses the pattern {config.pattern_name!r}. Remove --join-at."
             )
         if has_peers and self.listener is None:
             self.run_address = address_text(*to_run.sock.getpeername()[:2])
@@ -252,7 +252,7 @@ class JoinAttempt:
         config = self.own(place.job.config)
         job = msgspec.structs.replace(place.job, config=config)
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
-        self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
+        self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern_name}")
         redirector.open(pipe, place)
         environment = place.job.surroundings
         if self.task is not None:  # a local task instance resolves paths against this working directory

@@ -45,7 +45,7 @@ from weft.patterns import registry
 from weft.report.exporters import Observer, exported
 from weft.storage.bucket_run import connected, holds_run, urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
-from weft.user_code.pinned_sources import read_sources
+from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
 
@@ -242,7 +242,7 @@ def train(
     If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan. If a
     scheduler or torchrun repeated the command (``is_restart``), the hyperparameters stay as they are.
     """
-    session.sources = read_sources(config.task, origin.surroundings.folder)
+    session.sources = read_sources(config.task, origin.surroundings.folder) | read_pattern_sources(config.pattern)
     digests = {path: hashlib.sha256(source).hexdigest() for path, source in session.sources.items()}
     changed = sorted(path for path, digest in digests.items() if origin.sources.get(path, digest) != digest)
     if changed:
@@ -297,4 +297,4 @@ def new_name(config: Config, launch: str) -> str:
     ends in a timestamp and a random suffix.
     """
     launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-    return f"{config.task.name}-{config.pattern}-{launch}"
+    return f"{config.task.name}-{config.pattern_name}-{launch}"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from weft.clusters.agents.versions import digest_of, versions
-from weft.config import Config
-from weft.job.task_digest import main_file
+from weft.config import Config, is_reference
+from weft.job.task_digest import file_of, main_file
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
@@ -18,11 +18,14 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
     settings = {
         name: repr(value) for name, value in msgspec.to_builtins(config, enc_hook=str).items() if name != "task"
     }
+    files = [main_file(config.task)]
+    if is_reference(config.pattern):
+        files.append(file_of(config.pattern))
     return settings | {
         "command": command,
         "run-dir": run_dir or "the default",
         "task": config.task.name,
         "task options": repr(config.task.options),
-        "task source": digest_of([path] if (path := main_file(config.task)) else []),
+        "task source": digest_of([path for path in files if path]),
         **versions(),
     }

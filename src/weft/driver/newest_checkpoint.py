@@ -57,7 +57,7 @@ def skipped_warning(reason: str) -> str:
 def find_checkpoint(session: Session, folder: RunFolder, config: Config, observer: Observer) -> NewestCheckpoint | None:
     """Return the latest intact checkpoint in the run or its copy, or None. Damaged ones are skipped with a warning."""
     skipped = [why for claim in folder.claims for why in download_checkpoints(claim, folder.checkpoints)]
-    payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)]}
+    payload = {"roots": [str(root) for root in checkpoint_roots(folder, config)], "pattern": config.pattern}
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", payload, "while reading its checkpoints")
     skipped = list(dict.fromkeys(skipped + reply.pop("skipped")))
     for reason in skipped:
@@ -88,7 +88,7 @@ def resume_notes(found: NewestCheckpoint, config: Config) -> list[str]:
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
     lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
-    if not lost and (saved.name, found.world) == (now.name, config.workers):
+    if not lost and (found.pattern, found.world) == (config.pattern, config.workers):
         return []
     of = f"step {found.step} of {saved.name} with {found.world} worker{'s' * (found.world != 1)}"
     return ["; ".join([f"Resuming from {of}", *lost]) + "."]

@@ -17,8 +17,10 @@ from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job import validation
-from weft.job.references import make_task_ref, name_pattern
+from weft.job.pattern_references import name_pattern
+from weft.job.references import make_task_ref
 from weft.patterns import registry
+from weft.patterns.user_patterns import forget_edited_files
 from weft.report.trackers import check_trackers, parse_trackers
 from weft.storage.bucket import absolute
 from weft.user_code.importing import check_not_imported
@@ -46,6 +48,7 @@ def make_config(
     Extra keyword arguments are passed to ``Config``.
     """
     check_not_imported()
+    forget_edited_files()
 
     # Convert the arguments to the form in which Config stores them.
     name, options = name_pattern(pattern, pattern_options)
@@ -89,7 +92,7 @@ def with_server_hosts(config: Config) -> Config:
     if not config.hosts:
         return config
     count = list(parse_hosts(config.hosts).values()).count(0)
-    if not count or not hasattr(registry.PATTERNS[config.pattern], "servers"):
+    if not count or not hasattr(registry.class_of(config.pattern), "servers"):
         return config
     options = {"servers": count, **config.pattern_options}
     return msgspec.structs.replace(config, pattern_options=options)

@@ -103,7 +103,9 @@ def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
     timestamp in the name of its earlier folder.
     """
     if now.requeued:
-        yield from (p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern}-*")) if RunFolder.holds_run(p))
+        yield from (
+            p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern_name}-*")) if RunFolder.holds_run(p)
+        )
     yield RUNS / name
     yield from (RUNS / f"{name}-{number}" for number in itertools.count(2))
 

@@ -10,13 +10,15 @@ import msgspec
 from weft import cost
 from weft.clusters import HOSTS, WITH_AGENTS, pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
-from weft.config import Config
+from weft.config import Config, is_reference
 from weft.driver.request import layout, stored_settings, with_elastic_defaults
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
-from weft.job.references import make_task_ref, name_pattern
+from weft.job.pattern_references import name_pattern
+from weft.job.references import make_task_ref
 from weft.patterns import registry
+from weft.patterns.user_patterns import full_reference
 from weft.report.trackers import check_trackers, parse_trackers
 from weft.settings.options import CommandLineOptions
 
@@ -65,12 +67,12 @@ def resumed_config(
         changed = {"steps": None, "epochs": None, **changed}
     if (
         config.balance == "auto"
-        and not registry.PATTERNS[config.pattern].capabilities.supports_balancing
+        and not registry.class_of(config.pattern).capabilities.supports_balancing
         and "balance" not in changed
     ):
         changed["balance"] = "none"
         notes.append(
-            f"balance: local batches are equal from now on, because {config.pattern} does not support balancing"
+            f"balance: local batches are equal from now on, because {config.pattern_name} does not support balancing"
         )
     if cluster != config.cluster and ("cluster" in changed or HOSTS in (cluster, config.cluster)):
         changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
@@ -132,9 +134,11 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
     if pattern is None and not options:
         return config, []
     notes: list[str] = []
+    if isinstance(pattern, str) and is_reference(pattern):
+        pattern = full_reference(pattern)
     if pattern in (None, config.pattern):
         pattern, options = config.pattern, changed(config.pattern_options, options)
-    elif isinstance(pattern, str) and pattern in registry.PATTERNS:
+    elif isinstance(pattern, str):
         options, notes = with_carried_options(config, pattern, options)
     assert pattern is not None
     name, options = name_pattern(pattern, options)
@@ -148,7 +152,7 @@ def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) 
 
     Returns ``options`` with the carried options added, and a note for each one that the new pattern does not support.
     """
-    old, new = registry.build(config.pattern, config.pattern_options), registry.PATTERNS[name]
+    old, new = registry.build(config.pattern, config.pattern_options), registry.class_of(name)
     result, notes = dict(options), []
     for option, unset in CARRIED_OPTIONS.items():
         value = next((getattr(p, option) for p in (old, *nested(old)) if hasattr(p, option)), unset)

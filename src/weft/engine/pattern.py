@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from weft.engine.report_sections import Section
     from weft.events import Event
 
-Tier = Literal["stable", "beta", "contrib"]
+Tier = Literal["stable", "beta", "contrib", "custom"]
 BLOCK_FEATURES = {"recompute": RECOMPUTE, "compile": COMPILE}
 
 
@@ -96,7 +96,7 @@ class Pattern(ABC):
     """The base class for a way to distribute training.
 
     The dataclass fields of a subclass are the pattern's options (``-o key=value``), and should be validated in
-    ``__post_init__``. A subclass must implement ``roles`` and ``costs``. See docs/add_a_pattern.md.
+    ``__post_init__``. A subclass must implement ``roles`` and ``costs``. Users derive from ``CustomPattern`` instead.
     """
 
     name: ClassVar[str]

@@ -1,4 +1,4 @@
-"""References to a task and a pattern, from which another process can rebuild them."""
+"""References to a task, from which another process can rebuild it."""
 
 from __future__ import annotations
 
@@ -8,32 +8,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from weft import tasks
 from weft.config import TaskRef
-from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, TaskError, UnknownName, reject_urls
 from weft.job.task_pickling import pickled
-from weft.patterns import registry
 from weft.settings.options import CommandLineOptions
 
 if TYPE_CHECKING:
     from weft.task import Task
-
-
-def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Validate a pattern, given by name or as an instance, and return its name and options."""
-    if isinstance(pattern, str):
-        registry.build(pattern, options)
-        return pattern, dict(options)
-    if isinstance(pattern, type):
-        raise ConfigError(
-            f"The pattern must be an instance, but the class {pattern.__name__} was passed. Use "
-            f"weft.{pattern.__name__}() instead."
-        )
-    if options:
-        raise ConfigError(
-            "pattern_options can be used only when the pattern is given by name. Pass the options to the pattern's "
-            "constructor instead."
-        )
-    return pattern.name, registry.options_of(pattern)
 
 
 def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef
 from weft.data.seeding import key_int
+from weft.engine.aspects import INCOMPLETE
 from weft.engine.facts import Casting
 from weft.engine.training.batch_placement import enter_training, place_model
 from weft.engine.training.rng_state import preserve_host_rng, seed_everything
@@ -71,11 +73,16 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
         return task.model()
 
 
-def best_of(folder: RunFolder) -> Best | None:
-    """Return the run's best evaluation so far, or None if it has none.
+def latest_meta(folder: RunFolder) -> Mapping[str, Any]:
+    """Return the metadata of the latest checkpoint whose manifest is intact, or an empty dict."""
+    for path in reversed(checkpoint.list_checkpoints(folder.stored_checkpoints)):
+        with contextlib.suppress(CheckpointError):
+            return dict(checkpoint.read_manifest(path).meta)
+    return {}
 
-    The record is read from the latest checkpoint whose manifest is intact.
-    """
+
+def best_of(folder: RunFolder) -> Best | None:
+    """Return the run's best evaluation so far, or None if it has none."""
     for path in reversed(checkpoint.list_checkpoints(folder.stored_checkpoints)):
         with contextlib.suppress(CheckpointError):
             return Scores.saved_in(checkpoint.read_manifest(path).meta).best
@@ -97,7 +104,9 @@ def best_step(folder: RunFolder) -> int:
 def check_model_complete(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
-    if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
+    pattern = registry.build_without_import(config.pattern, config.pattern_options)
+    why = latest_meta(folder).get(INCOMPLETE) if pattern is None else pattern.recovery.why_model_incomplete
+    if why:
         raise Incompatible(f"The run {str(folder.location)!r} does not produce a complete model: {why}.")
 
 

@@ -115,7 +115,7 @@ def check(config: Config) -> None:
                 f"split across all workers. Use --batch {local_batches} or more, or fewer workers."
             )
         raise ConfigError(
-            f"batch={config.batch} is too small, because pattern {config.pattern!r} splits the global batch into "
+            f"batch={config.batch} is too small, because pattern {config.pattern_name!r} splits the global batch into "
             f"{local_batches} local batches. Use --batch {local_batches} or more."
         )
 
@@ -183,7 +183,7 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
 
 def _check_elastic(config: Config) -> None:
     """Validate the settings that let workers join a run."""
-    is_elastic = registry.PATTERNS[config.pattern].capabilities.is_elastic
+    is_elastic = registry.class_of(config.pattern).capabilities.is_elastic
     if not config.max_workers:
         can_shrink = config.cluster in WITH_AGENTS or (config.cluster == "local" and not is_elastic)
         has_minimum = config.min_workers > (config.workers if can_shrink else 1)
@@ -196,7 +196,7 @@ def _check_elastic(config: Config) -> None:
     if not is_elastic and (config.insecure or join_address(config.join_at)[0] not in LOOPBACK):
         supported = _patterns_with("is_elastic")
         raise Incompatible(
-            f"With pattern {config.pattern!r}, workers can join only on the run's own host. Remove --join-at and "
+            f"With pattern {config.pattern_name!r}, workers can join only on the run's own host. Remove --join-at and "
             f"--insecure, or use --pattern {supported}."
         )
     if config.cluster != "local":
@@ -253,7 +253,7 @@ def _check_loading(config: Config, pattern: Pattern) -> None:
         raise Incompatible(f"--loaders {config.loaders} is not supported, because {why}. Remove --loaders.")
     has_clients = pattern.workload.num_clients is not None
     if config.partition == DIVIDED and (has_clients or pattern.capabilities.is_elastic or config.check_equivalence):
-        what = "--check-equivalence" if config.check_equivalence else f"pattern {config.pattern!r}"
+        what = "--check-equivalence" if config.check_equivalence else f"pattern {config.pattern_name!r}"
         raise Incompatible(
             f"--partition {DIVIDED} does not support {what}, because all workers must agree at each step on whether "
             "the epoch has ended. Remove one of them."
@@ -270,11 +270,11 @@ def _check_balance(config: Config) -> None:
             f"--balance auto gives faster workers more of each batch, but partition {config.partition!r} restricts "
             "each worker to its own shard. Use --partition shuffle."
         )
-    if not registry.PATTERNS[config.pattern].capabilities.supports_balancing:
+    if not registry.class_of(config.pattern).capabilities.supports_balancing:
         supported = _patterns_with("supports_balancing")
         raise Incompatible(
-            f"--balance auto is not supported with pattern {config.pattern!r}, because balancing needs every worker's "
-            f"time for each step. Remove --balance, or use one of these patterns: {supported}."
+            f"--balance auto is not supported with pattern {config.pattern_name!r}, because balancing needs every "
+            f"worker's time for each step. Remove --balance, or use one of these patterns: {supported}."
         )
 
 
@@ -304,14 +304,12 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
 
 
 def _check_nesting(config: Config) -> None:
-    if config.pattern not in registry.PATTERNS:
-        return  # registry.build reports the unknown pattern
-    for option, (allowed, reason) in registry.PATTERNS[config.pattern].nests.items():
+    for option, (allowed, reason) in registry.class_of(config.pattern).nests.items():
         given = config.pattern_options.get(option)
         kind = given.get("kind") if isinstance(given, Mapping) else given
         if kind is not None and kind not in allowed:
             raise Incompatible(
-                f"{option}={kind} is not supported in pattern {config.pattern!r}: {reason}. Choose from: "
+                f"{option}={kind} is not supported in pattern {config.pattern_name!r}: {reason}. Choose from: "
                 f"{', '.join(allowed)}."
             )
 

@@ -1,4 +1,4 @@
-"""The available patterns, by name. Add a pattern here once it passes the invariant tests."""
+"""The built-in patterns by name, and the construction of any pattern from its name or reference."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from weft.config import is_reference
 from weft.engine.pattern import Pattern
 from weft.errors import UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
@@ -18,6 +19,7 @@ from weft.patterns.model_parallel.pipeline_pattern import Pipeline
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.model_parallel.tensor_pattern import Tensor
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.patterns.user_patterns import load_class
 from weft.settings.options import construct
 
 PATTERNS: dict[str, type[Pattern]] = {
@@ -25,16 +27,40 @@ PATTERNS: dict[str, type[Pattern]] = {
 }
 
 
-def build(name: str, options: Mapping[str, Any]) -> Pattern:
-    """Create the pattern called ``name`` from its ``-o`` options.
+def is_built_in(cls: type) -> bool:
+    return cls is DeployedFederated or cls in PATTERNS.values()
 
-    If an option is itself a pattern, its value may be a pattern name or a dict of the form {"kind": name, **options}.
-    """
+
+def class_of(name: str) -> type[Pattern]:
+    """Return the class of a pattern. For a reference, this imports the user's code."""
+    return load_class(name) if is_reference(name) else _built_in_class(name)
+
+
+def _built_in_class(name: str) -> type[Pattern]:
     if name not in PATTERNS:
         raise UnknownName.of("pattern", name, PATTERNS)
-    cls = DeployedFederated if name == Federated.name and "sites" in options else PATTERNS[name]
-    inner = {o: _nested(cls, o, options[o]) for o in cls.nests if o in options}
-    return construct(cls, {**options, **inner}, f"pattern {name!r}")
+    return PATTERNS[name]
+
+
+def build(name: str, options: Mapping[str, Any]) -> Pattern:
+    """Create a pattern from its name or reference and its ``-o`` options. For a reference, this imports user code.
+
+    If an option is itself a pattern, its value may be a built-in name or a dict of the form {"kind": name, **options}.
+    """
+    return _construct(class_of(name), options)
+
+
+def build_without_import(name: str, options: Mapping[str, Any]) -> Pattern | None:
+    """Create a built-in pattern, and return None for any other. Commands that only read a run must use this."""
+    return _construct(PATTERNS[name], options) if name in PATTERNS else None
+
+
+def _construct(cls: type[Pattern], options: Mapping[str, Any]) -> Pattern:
+    label = cls.name if is_built_in(cls) else cls.__name__
+    if cls is Federated and "sites" in options:
+        cls = DeployedFederated
+    inner = {option: _nested(cls, option, options[option]) for option in cls.nests if option in options}
+    return construct(cls, {**options, **inner}, f"pattern {label!r}")
 
 
 def _nested(cls: type[Pattern], option: str, value: Any) -> Pattern:
@@ -42,7 +68,7 @@ def _nested(cls: type[Pattern], option: str, value: Any) -> Pattern:
         return value
     default = default_of(cls, option)
     rest = dict(value) if isinstance(value, Mapping) else {"kind": value}
-    return build(rest.pop("kind", default.name), rest)
+    return _construct(_built_in_class(rest.pop("kind", default.name)), rest)
 
 
 def default_of(cls: type[Pattern], option: str) -> Any:
@@ -51,7 +77,7 @@ def default_of(cls: type[Pattern], option: str) -> Any:
 
 def options_of(pattern: Pattern) -> dict[str, Any]:
     """Return the pattern's options as plain data that ``build`` accepts."""
-    return {f.name: _plain(getattr(pattern, f.name)) for f in dataclasses.fields(pattern)}
+    return {f.name: _plain(getattr(pattern, f.name)) for f in dataclasses.fields(pattern) if f.init}
 
 
 def _plain(value: Any) -> Any:

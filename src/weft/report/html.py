@@ -135,7 +135,7 @@ class RunPage:
 
     @property
     def title(self) -> str:
-        return f"{self.config.task.name} with {self.config.pattern}"
+        return f"{self.config.task.name} with {self.config.pattern_name}"
 
     @property
     def status(self) -> str:

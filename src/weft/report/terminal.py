@@ -57,7 +57,7 @@ Rows = list[tuple[str, RenderableType]]  # (label, content)
 REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
 MAX_ROWS = 8  # processes listed individually in the live view
-TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
+TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta", "custom": "cyan"}
 
 
 # ------------------------------------------------------------------------------------------------------------- plan

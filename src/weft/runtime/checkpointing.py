@@ -14,7 +14,9 @@ import msgspec
 from weft import events
 from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink
+from weft.engine.aspects import INCOMPLETE
 from weft.engine.context import SafePoint
+from weft.engine.pattern import Pattern
 from weft.errors import CheckpointError
 from weft.job.spec import Job
 from weft.resilience import checkpoint
@@ -39,9 +41,10 @@ class Saver:
     The leader writes the common state. Each other rank writes its slices of it, and any state of its own.
     """
 
-    def __init__(self, job: Job, reporter: Reporter, member: int) -> None:
+    def __init__(self, job: Job, pattern: Pattern, reporter: Reporter, member: int) -> None:
         assert job.facts is not None
         self.job = job
+        self.why_incomplete = pattern.recovery.why_model_incomplete
         self.reporter = reporter
         self.member = member
         self.writer = PartWriter(frozen=[p.name for p in job.facts.params if not p.trainable])
@@ -94,6 +97,8 @@ class Saver:
             "seed": config.seed,
             "events": events.VERSION,
         }
+        if self.why_incomplete:  # for commands that must not import the pattern
+            meta[INCOMPLETE] = self.why_incomplete
         if self.job.revisions:
             meta["revision"] = len(self.job.revisions)
         if scores.step:

@@ -37,7 +37,7 @@ from weft.runtime.checkpointing import Saver
 from weft.runtime.connections import Connections
 from weft.runtime.heartbeat import Heartbeat
 from weft.runtime.reporter import Reporter
-from weft.runtime.resuming import initial_weights, joiner_resume, load_checkpoint, saving_pattern
+from weft.runtime.resuming import initial_weights, joiner_resume, load_checkpoint, saved_pattern_of
 from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
@@ -139,8 +139,8 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             found = other
     handle.send({"skipped": skipped})
     if found is not None:
-        pattern = saving_pattern(found.path, found.meta)
-        report: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
+        name, options = saved_pattern_of(found.path, found.meta, handle.spec.payload["pattern"])
+        report: dict[str, Any] = {"pattern": name, "pattern_options": options}
         report["model"] = shapes_of(found)
         groups = found.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
         if groups:
@@ -188,7 +188,7 @@ def work(handle: ProcessHandle) -> None:
     if rank and job.facts.samples:
         require_same_data(task, job.facts.samples, rank)
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
-    saver = Saver(job, reporter, rank)
+    saver = Saver(job, pattern, reporter, rank)
     resume: Resume | None = None
     if job.resume_from:
         resume = load_checkpoint(job, pattern, rank)

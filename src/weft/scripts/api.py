@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, WeftError, to_wire
-from weft.job.references import name_pattern
+from weft.job.pattern_references import as_built_in, name_pattern
 from weft.scripts.attached.equivalence.trial import EquivalenceTrial
 from weft.scripts.attached.lockstep import Lockstep
 from weft.scripts.attached.random_numbers import broadcast_random_state, gpu_generators, seed_all, set_state
@@ -19,6 +19,7 @@ from weft.scripts.connection import connect
 from weft.scripts.ddp.interception import intercept
 from weft.scripts.ddp.run import DDPRun
 from weft.scripts.process import Process, this_process
+from weft.scripts.request import ONLY_BUILT_IN
 from weft.scripts.spec import ScriptRequest
 
 
@@ -145,6 +146,8 @@ def request_of(
     deadline_s: float | None,
     keep: int | None = None,
 ) -> ScriptRequest:
+    if isinstance(pattern, Pattern):
+        pattern = as_built_in(pattern, ONLY_BUILT_IN)
     name, given = name_pattern(pattern or "allreduce", options or {}) if pattern or options else (None, {})
     folder = None if run_dir is None else str(run_dir)
     return ScriptRequest(pattern=name, options=given, run_dir=folder, track=track, keep=keep, deadline_s=deadline_s)

@@ -16,7 +16,7 @@ import msgspec
 
 from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
-from weft.config import Config, TaskRef
+from weft.config import Config, TaskRef, is_reference
 from weft.engine.pattern import Pattern
 from weft.errors import Incompatible
 from weft.job import validation
@@ -51,6 +51,7 @@ IN_THE_LOOP = {
     "compile": "call torch.compile",
 }
 WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it with `weft run`"
+ONLY_BUILT_IN = f"A script's own loop supports only built-in patterns. To use your own, {WRITE_A_TASK}."
 
 
 def request_from_environment(environ: Mapping[str, str]) -> ScriptRequest:
@@ -65,6 +66,8 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
     """Build and validate the config of a script's run. ``command`` is the script and its arguments."""
     request = with_saved_defaults(request)
     name = request.pattern or "allreduce"
+    if is_reference(name):
+        raise Incompatible(ONLY_BUILT_IN)
     if name in registry.PATTERNS and name not in SUPPORTED_OPTIONS:
         why = NEED_A_TASK.get(name, "its workers train in Weft's loop (Task.loss)")
         raise Incompatible(

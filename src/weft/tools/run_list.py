@@ -61,7 +61,7 @@ def _read_run(path: Path) -> ListedRun:
     try:
         config = folder.config()
         run.task = config.task.name
-        run.pattern = config.pattern
+        run.pattern = config.pattern_name
         run.workers = config.workers
         plan = read_plan(folder)
         if plan and plan.steps:

@@ -1,4 +1,4 @@
-"""The task's source files as they were at launch, which a run's processes import in place of those on disk."""
+"""The user's source files as they were at launch, which a run's processes import in place of those on disk."""
 
 import ast
 import contextlib
@@ -14,13 +14,18 @@ from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType
 
-from weft.config import TaskRef
+from weft.config import TaskRef, is_reference
 from weft.utils.ast_parsing import thread_safe_parsing
 
 INSTALLED = re.compile(r"/(site-packages|dist-packages|lib(64)?/python[\d.]+t?)(/|$)")
 #: The name of a module, except for the large libraries that may be installed from a checkout.
 LOCAL_MODULE = re.compile(r"(?!(weft|torch|transformers)\b)\w[\w.*]{0,200}")
 PINNED: dict[str, bytes] = {}  # the files that this process imports from memory, by path
+
+
+def read_pattern_sources(pattern: str) -> dict[str, bytes]:
+    """Return the file of a user's pattern and the local modules that it may import, by path."""
+    return read_sources(TaskRef(name="", target=pattern)) if is_reference(pattern) else {}
 
 
 def read_sources(task: TaskRef, folder: str = "") -> dict[str, bytes]:

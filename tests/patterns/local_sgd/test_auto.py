@@ -14,7 +14,7 @@ from weft.cost import LinkSpeed
 from weft.engine.facts import OptimizerFacts
 from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
-from weft.job.references import name_pattern
+from weft.job.pattern_references import name_pattern
 from weft.patterns import registry
 from weft.scripts.request import check_options
 from weft.testing import raise_error

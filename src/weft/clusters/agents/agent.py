@@ -24,7 +24,7 @@ from weft.config import TaskRef
 from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, SPANS
-from weft.user_code.pinned_sources import read_sources
+from weft.user_code.pinned_sources import read_pattern_sources, read_sources
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
@@ -130,6 +130,8 @@ class RemoteAgent(Agent):
                 print(escape_controls(note), file=sys.stderr)
         else:
             if self.task and "members" in command:  # an agent that the user has started runs only its own code
+                for pattern in {member["payload"]["config"]["pattern"] for member in command["members"]}:
+                    self._sources = read_pattern_sources(pattern) | self._sources
                 command["sources"] = self._sources
             if indexes := command.pop("indexes", b""):
                 (self.scratch / DATA).write_bytes(indexes)
@@ -149,18 +151,20 @@ class RemoteAgent(Agent):
             payload["run_dir"] = str(self.scratch)
 
     def _task_on_disk(self, task: dict[str, Any], sources: dict[str, bytes], folder: Path) -> dict[str, Any]:
-        """Return a reference to ``task`` in real files. They are written to ``folder`` unless this host has them."""
-        place, _, name = task["target"].rpartition(":")
-        if self.task is not None or not place.endswith(".py"):
-            return self.task or task
+        return self.task or task | {"target": self._on_disk(task["target"], sources, folder)}
+
+    def _on_disk(self, reference: str, sources: dict[str, bytes], folder: Path) -> str:
+        """Return a reference to the same class in real files, which go to ``folder`` unless this host has them."""
+        if self.task is not None or not reference.rpartition(":")[0].endswith(".py"):
+            return reference
         with contextlib.suppress(OSError):
             if all(Path(path).read_bytes() == source for path, source in sources.items()):
-                return task
+                return reference
         for path, source in sources.items():
             copy = Path(f"{folder}/code{path}")
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_bytes(source)
-        return task | {"target": f"{folder}/code{place}:{name}"}
+        return f"{folder}/code{reference}"
 
     def _send_spans(self, member: int) -> None:
         for path in self.scratch.glob(f"{SPANS}/*-{member}.*"):
@@ -182,7 +186,8 @@ class RemoteAgent(Agent):
         assert self.copy is not None
         if op == "settings":
             task = self._task_on_disk(args["config"]["task"], args["sources"], self.copy.folder.path)
-            return self.copy.write_settings(args["config"] | {"task": task}, args["origin"])
+            pattern = self._on_disk(args["config"]["pattern"], args["sources"], self.copy.folder.path)
+            return self.copy.write_settings(args["config"] | {"task": task, "pattern": pattern}, args["origin"])
         return receive_file(self.copy.folder.path, **args)
 
     def _release_copy(self) -> None:

@@ -56,7 +56,7 @@ def make_plan(
         choices["workers"] = describe_worker_limits(config)
     return Plan(
         task=config.task.name,
-        pattern=config.pattern,
+        pattern=config.pattern_name,
         tier=pattern.tier,
         answers=pattern.answers,
         cluster=config.cluster,

@@ -38,6 +38,7 @@ from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
 from weft.resilience.disk import check_writable
 from weft.storage.run_folder import RunFolder
+from weft.user_code.pinned_sources import read_pattern_sources
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,10 @@ def prepare(
         parent: The checkpoint with the initial weights, if any.
         review: Compares the facts and the number of steps with the run's record.
     """
+    # Workers import the run's pattern, and also the one that saved the checkpoint.
+    for name in (config.pattern, found.pattern if found else ""):
+        session.sources = {**read_pattern_sources(name), **session.sources}
+
     # 1. Preflight: run one step of the task in a temporary worker.
     limit = RestartLimit(config)
     weights = found or parent

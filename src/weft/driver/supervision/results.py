@@ -53,7 +53,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> str:
         threads=config.threads,
         servers=sum(role.count for role in prepared.pattern.roles(config.workers) if role.name != "worker"),
         batch=config.batch,
-        pattern=config.pattern,
+        pattern=prepared.pattern.name,
         patterns=() if getattr(prepared.pattern, "protection", "") else registry.PATTERNS,  # no other one has privacy
         balance=config.balance,
         can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,

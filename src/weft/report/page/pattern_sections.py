@@ -18,11 +18,14 @@ from weft.report.html_elements import html_table, markup
 
 
 def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Section]:
-    """Return the pattern's sections, or a notice if this version of Weft does not know the pattern or its options."""
+    """Return the pattern's sections, or a notice for a user's pattern and for options that Weft does not know."""
     try:
-        pattern = registry.build(config.pattern, config.pattern_options)
+        pattern = registry.build_without_import(config.pattern, config.pattern_options)
     except WeftError as error:
         return [Section(config.pattern, f"This pattern's section is unavailable: {error}")]
+    if pattern is None:
+        text = f"This pattern's section is unavailable, because {config.pattern} is not built in."
+        return [Section(config.pattern_name, text)]
     return pattern.report_sections(events)
 
 

@@ -23,13 +23,12 @@ RECORDED = ("optimizer", "scheduler", "code", "parent")  # the fields of a run's
 def settings_of(config: Config, plan: Plan | None, record: RunRecord | None = None) -> dict[str, Any]:
     record = record or RunRecord()
     settled = plan.config if plan else {}
-    pattern_options = config.pattern_options
-    if config.pattern in registry.PATTERNS:  # `weft report` does not know a pattern that the user's code registers
-        pattern_options = registry.options_of(registry.build(config.pattern, pattern_options))
+    pattern = registry.build_without_import(config.pattern, config.pattern_options)
+    pattern_options = config.pattern_options if pattern is None else registry.options_of(pattern)
     settings = {
         "task": config.task.name,
         "task_options": given_options(config) | record.task_options,
-        "pattern": config.pattern,
+        "pattern": config.pattern_name,
         "pattern_options": pattern_options,
         "cluster": config.cluster,
         **{name: settled.get(name, getattr(config, name)) for name in SETTING_NAMES},

@@ -23,11 +23,12 @@ from weft.driver.request import open_cluster
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Interrupted, UnknownName, WeftError, reject_urls
-from weft.job.references import name_pattern
+from weft.job.pattern_references import as_built_in, name_pattern
 from weft.patterns import registry
 from weft.report.exporters import SilentObserver
 from weft.scripts.launch.launcher import check_script
 from weft.scripts.launch.trials import is_script, reject_task_settings
+from weft.scripts.request import ONLY_BUILT_IN
 from weft.scripts.spec import ScriptRequest, ScriptSpec
 from weft.storage.run_folder import RunFolder
 from weft.tools.chaos.injector import DISTURBED, HANG_MARGIN_S, KINDS, TWIN, Injector, Stopwatch, make_schedule
@@ -125,7 +126,9 @@ def chaos(
     recovery = registry.build(config.pattern, config.pattern_options).recovery
     for kind in kinds:
         if kind in recovery.absorbed_faults or (kind == "corrupt" and not recovery.replays_bad_steps):
-            raise ConfigError(f"The fault {kind!r} under {config.pattern} starts no recovery. Remove it from --faults.")
+            raise ConfigError(
+                f"The fault {kind!r} under {config.pattern_name} starts no recovery. Remove it from --faults."
+            )
     folder = new_folder(run_dir, new_name(config, ""))
     disturbed, interrupts = RunFolder(folder / DISTURBED), Interrupts()
 
@@ -182,6 +185,8 @@ def script_spec(
     defaults = inspect.signature(chaos).parameters
     given = {name: value for name, value in settings.items() if value and value != defaults[name].default}
     reject_task_settings(given | {"task_options": task_options}, SCRIPT_SETTINGS)
+    if isinstance(pattern, Pattern):
+        pattern = as_built_in(pattern, ONLY_BUILT_IN)
     name, options = name_pattern(pattern, pattern_options or {})
     save_every = str(given.get("save_every", 0))
     if not save_every.isdecimal():

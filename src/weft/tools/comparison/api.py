@@ -13,6 +13,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.clusters.virtual_hosts import why_not
 from weft.config import COMPARISON_SETTINGS
 from weft.driver.unknown_arguments import explains_unknown_arguments
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, Interrupted, reject_urls
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
@@ -42,7 +43,7 @@ WORKERS = 2
 @explains_unknown_arguments
 def compare(
     task: Task | str,
-    patterns: str | Sequence[str] = ALL,
+    patterns: str | Pattern | Sequence[str | Pattern] = ALL,
     *,
     task_options: Mapping[str, Any] | None = None,
     args: Sequence[str] | None = None,
@@ -83,7 +84,8 @@ def compare(
 
     Args:
         task: A ``Task``, the name of one, or the path of a script.
-        patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10".
+        patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10". A list may also hold
+            instances. Your own pattern is an instance or "path/to/file.py:MyPattern", and can be combined with "all".
         args: The arguments of a script.
         metric: A script's metrics, in the syntax of ``--metric``. The first is compared.
         target: The goal, such as "accuracy=0.95" or "rmse:min=0.2". Defaults to a value just short of the best that any

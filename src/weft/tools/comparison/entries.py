@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from weft.config import is_reference
+from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
+from weft.job.pattern_references import name_pattern
 from weft.patterns import registry
-from weft.settings.options import parse_assignments
+from weft.patterns.user_patterns import forget_edited_files
+from weft.settings.options import defaults_of, parse_assignments
 from weft.tools.protection import strongest_protection
+from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.run_record import hash_sources
+from weft.utils.shell_commands import assignments
 
 ALL = "all"
 BASELINE = "one process"
@@ -30,19 +38,34 @@ class Entry(NamedTuple):
     refusal: str = ""
 
 
-def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
+def parse_entries(patterns: str | Pattern | Sequence[str | Pattern], workers: int) -> list[Entry]:
     """Parse `--patterns`. Raise ConfigError if an entry is unknown or repeated."""
-    texts = [t.strip() for t in (patterns.split(",") if isinstance(patterns, str) else patterns)]
-    if texts == [ALL]:
-        return [default_entry(name, workers) for name in registry.PATTERNS]
-    if ALL in texts:
-        raise ConfigError("--patterns cannot combine 'all' with other names. Use 'all' alone, or list the patterns.")
-    if not all(texts):
+    forget_edited_files()
+    if isinstance(patterns, str):
+        items: Sequence[str | Pattern] = patterns.split(",")
+    else:
+        items = [patterns] if isinstance(patterns, Pattern) else patterns
+    items = [item.strip() if isinstance(item, str) else item for item in items]
+    if "" in items:
         raise ConfigError(
             f"--patterns {patterns!r} has an empty name. Use 'all' or a comma-separated list of: "
             f"{', '.join(registry.PATTERNS)}."
         )
-    entries = [default_entry(t, workers) if t in registry.PATTERNS else parse_entry(t) for t in texts]
+
+    entries = []
+    for item in items:
+        if not isinstance(item, str):
+            entries.append(entry_of_instance(item))
+        elif item == ALL:
+            entries += [default_entry(name, workers) for name in registry.PATTERNS]
+        elif item in registry.PATTERNS:
+            entries.append(default_entry(item, workers))
+        else:
+            entries.append(parse_entry(item))
+    if ALL in items and sum(not is_reference(entry.pattern) for entry in entries) > len(registry.PATTERNS):
+        raise ConfigError(
+            "--patterns cannot combine 'all' with other built-in patterns. Use 'all' alone, or list the patterns."
+        )
     for k, entry in enumerate(entries):
         if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
             raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
@@ -52,7 +75,8 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
 
 
 def protection_of(*entries: Entry) -> str:
-    return strongest_protection(*(registry.build(each.pattern, each.options) for each in entries if each.options))
+    listed = [each for each in entries if each.options or is_reference(each.pattern)]
+    return strongest_protection(*(registry.build(each.pattern, each.options) for each in listed))
 
 
 def parse_entry(text: str) -> Entry:
@@ -61,6 +85,8 @@ def parse_entry(text: str) -> Entry:
     A colon starts a new option only if ``KEY=`` follows it. Otherwise it is part of the previous value.
     """
     name, *rest = text.split(":")
+    if name not in registry.PATTERNS and rest and rest[0].isidentifier():  # a file or module, and its class
+        name = f"{name}:{rest.pop(0)}"
     options = list[str]()
     for part in rest:
         if ASSIGNMENT.match(part):
@@ -73,8 +99,27 @@ def parse_entry(text: str) -> Entry:
                 f"Run `weft patterns {name}` to list the options."
             )
     given = parse_assignments(options, "pattern")
-    registry.build(name, given)  # raises for unknown patterns and options
+    name, _ = name_pattern(name, given)  # raises for unknown patterns and options
     return Entry(text, name, given)
+
+
+def entry_of_instance(pattern: Pattern) -> Entry:
+    """Return the entry whose text gives the same pattern on the command line."""
+    name, options = name_pattern(pattern, {})
+    defaults = defaults_of(registry.class_of(name))
+    changed = {key: value for key, value in options.items() if getattr(pattern, key) != defaults[key]}
+    shown = name.removeprefix(f"{os.getcwd()}/")
+    return Entry(":".join([shown, *assignments(changed)]), name, changed)
+
+
+def folder_name(entry: Entry) -> str:
+    """Return the stem of the entry's run folders. It changes with a user's code, so that no outdated run is reused."""
+    label = entry.text
+    if is_reference(entry.pattern):
+        sources = read_pattern_sources(entry.pattern).values()
+        digest = hash_sources([entry.text.encode(), *sources])
+        label = f"{entry.pattern.rpartition(':')[2]}-{digest[:8]}"
+    return re.sub(r"[^A-Za-z0-9.=_-]+", "-", label)
 
 
 def default_entry(name: str, workers: int) -> Entry:

@@ -6,7 +6,6 @@ The order of the patterns rotates between rounds, so that changes in the machine
 from __future__ import annotations
 
 import contextlib
-import re
 import statistics
 import time
 from abc import ABC, abstractmethod
@@ -22,7 +21,7 @@ from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftErro
 from weft.report.measurement import Goal, Trial
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import advise, advise_by_throughput, against_baseline, overhead_fraction
-from weft.tools.comparison.entries import BASELINE, Entry, parse_entry
+from weft.tools.comparison.entries import BASELINE, Entry, folder_name, parse_entry
 from weft.tools.comparison.folder import save
 from weft.tools.comparison.goal import derive_goal, goal_from_target, goal_warnings
 from weft.tools.comparison.results import Comparison, Prediction, Row, device_warnings
@@ -242,7 +241,7 @@ class Trials(ABC):
             self.watcher.on_eta(left_s)
 
     def run_once(self, entry: Entry, number: int) -> None:
-        path = self.folder / f"{re.sub(r'[^A-Za-z0-9.=_-]+', '-', entry.text)}-{number + 1}"
+        path = self.folder / f"{folder_name(entry)}-{number + 1}"
         # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
         should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
         self._run_began_s = time.monotonic()

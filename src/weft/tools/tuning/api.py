@@ -19,6 +19,7 @@ from weft.clusters.interrupts import Interrupts
 from weft.config import COMPARISON_SETTINGS
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError, reject_urls
+from weft.job.pattern_references import as_built_in
 from weft.job.task_digest import code_of
 from weft.machine.resource_limits import usable_cores
 from weft.report.audience import progress_console
@@ -29,7 +30,7 @@ from weft.tasks.identity import equivalent_digests
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import Definition, StudyRequest
 from weft.tools.tuning.importance import importance
-from weft.tools.tuning.preflight import check_protection, count_gpus, define
+from weft.tools.tuning.preflight import ONLY_BUILT_IN, check_protection, count_gpus, define
 from weft.tools.tuning.request import arguments_of, flat_options, name_task
 from weft.tools.tuning.resources import Resources, gpu_names
 from weft.tools.tuning.results import Study
@@ -133,6 +134,7 @@ def tune(
             raise ConfigError("--track has no effect with --show, which does not train. Remove one of them.")
         changes["track"] = ",".join(parse_trackers(track))
     if isinstance(pattern, Pattern):
+        pattern = as_built_in(pattern, ONLY_BUILT_IN)
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
     metrics = [metric] if isinstance(metric, str) else list(metric)
     if of_script := is_script(task, args) if task is not None else False:

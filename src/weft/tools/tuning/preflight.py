@@ -10,9 +10,9 @@ import msgspec
 
 from weft.clusters.base import ProcessHandle, Session
 from weft.clusters.temporary_workers import call
-from weft.config import TaskRef
+from weft.config import TaskRef, is_reference
 from weft.driver.planning.prepare import prepare
-from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
+from weft.errors import ConfigError, DataError, Incompatible, TaskError, UnknownName, WeftError
 from weft.job.references import make_task_ref
 from weft.job.task_loading import load_class, load_task
 from weft.patterns.registry import PATTERNS, build
@@ -25,6 +25,8 @@ from weft.tools.tuning.halving import BRACKET
 from weft.tools.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
 
 TRIES = 8  # combinations with other settings to try before a value is rejected
+
+ONLY_BUILT_IN = "A search supports only built-in patterns. To try options of your own, list them in `weft compare`."
 
 
 def define(request: StudyRequest, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
@@ -65,6 +67,8 @@ def checked_patterns(request: StudyRequest, space: Sequence[Dimension]) -> Seque
     searched = next((each.choices for each in space if each.name == "pattern"), ())
     patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
     for name in patterns:
+        if is_reference(name):
+            raise Incompatible(ONLY_BUILT_IN)
         if name not in PATTERNS:
             raise UnknownName.of("pattern", name, PATTERNS)
     known = {option for name in patterns for option in option_types(PATTERNS[name])}

@@ -1,0 +1,127 @@
+"""Turns a pattern argument into a name and options, from which another process can rebuild the pattern."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import sys
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft.config import is_reference
+from weft.engine.pattern import Pattern
+from weft.errors import ConfigError, WeftError
+from weft.patterns import registry
+from weft.patterns.user_patterns import full_reference
+from weft.user_code.pinned_sources import INSTALLED
+from weft.utils.ast_parsing import thread_safe_parsing
+
+MAIN_GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
+
+
+def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Validate a pattern, given by name, by reference or as an instance, and return its name and options."""
+    if isinstance(pattern, str):
+        name = full_reference(pattern) if is_reference(pattern) else pattern
+        registry.build(name, options)
+        return name, dict(options)
+    if isinstance(pattern, type):
+        prefix = "weft." if registry.is_built_in(pattern) else ""
+        raise ConfigError(
+            f"The pattern must be an instance, but the class {pattern.__name__} was passed. Use "
+            f"{prefix}{pattern.__name__}() instead."
+        )
+    if options:
+        raise ConfigError(
+            "pattern_options can be used only when the pattern is given by name. Pass the options to the pattern's "
+            "constructor instead."
+        )
+
+    pattern = _with_built_in_options(pattern)
+    if not registry.is_built_in(type(pattern)):
+        try:
+            return _reference_to(pattern), registry.options_of(pattern)
+        except WeftError as error:
+            pattern = as_built_in(pattern, f"The workers cannot rebuild {type(pattern).__name__}. {error.message}")
+    return pattern.name, registry.options_of(pattern)
+
+
+def as_built_in(pattern: Pattern, why: str) -> Pattern:
+    """Return the built-in pattern that ``pattern`` derives from, and warn if that is another class.
+
+    Args:
+        why: Sentences that say why the subclass cannot be used, and what to do.
+
+    Raises:
+        ConfigError: If the pattern derives from no built-in one.
+    """
+    pattern = _with_built_in_options(pattern)
+    parent = next((base for base in type(pattern).__mro__ if registry.is_built_in(base)), None)
+    if parent is type(pattern):
+        return pattern
+    if parent is None:
+        raise ConfigError(why)
+    warnings.warn(f"{why} Its parent {parent.__name__} runs instead, without the subclass's code.", stacklevel=2)
+    options = {field.name: getattr(pattern, field.name) for field in dataclasses.fields(parent)}
+    built_in: Pattern = parent(**options)
+    return built_in
+
+
+def _with_built_in_options(pattern: Pattern) -> Pattern:
+    for option in pattern.nests:
+        given = getattr(pattern, option)
+        inner = as_built_in(given, f"{option}={type(given).__name__} is not a built-in pattern.")
+        if inner is not given:
+            pattern = dataclasses.replace(pattern, **{option: inner})
+    return pattern
+
+
+def _reference_to(pattern: Pattern) -> str:
+    """Return a reference that gives an equal pattern in another process. Raise WeftError if there is none."""
+    cls = type(pattern)
+    module = sys.modules.get(cls.__module__)
+    file = getattr(module, "__file__", None) or ""
+    if not file.endswith(".py") or getattr(module, cls.__qualname__, None) is not cls:
+        raise ConfigError("It is not defined at the top level of a file. Move it there, and import it.")
+    if cls.__module__ == "__main__":
+        _check_only_defines(Path(file))
+
+    # A file is found from any directory. A module of a package may have relative imports.
+    is_in_package = "." in cls.__module__ or file.endswith("__init__.py")
+    place = cls.__module__ if is_in_package or INSTALLED.search(file) else file
+    reference = full_reference(f"{place}:{cls.__name__}")
+
+    # Rebuild it from its options, as a worker will.
+    try:
+        options = msgspec.json.decode(msgspec.json.encode(registry.options_of(pattern)))
+    except TypeError as error:
+        raise ConfigError(f"Its options cannot be stored ({error}). Use numbers, strings and lists.") from error
+    given = vars(pattern)
+    rebuilt = vars(registry.build(reference, options))
+    for name in given | rebuilt:
+        is_equal = given.get(name) == rebuilt.get(name)
+        if is_equal is not True:  # a tensor's comparison is no bool
+            raise ConfigError(f"Its attribute {name!r} does not follow from its options. Make it a dataclass field.")
+    return reference
+
+
+def _check_only_defines(script: Path) -> None:
+    """Raise ConfigError unless importing ``script`` makes no call outside of its definitions."""
+    try:
+        with thread_safe_parsing():
+            statements = ast.parse(script.read_bytes()).body
+    except (OSError, SyntaxError, ValueError) as error:
+        raise ConfigError(f"Its script cannot be read ({error}). Move the class to another file.") from error
+    for statement in statements:
+        is_guard = isinstance(statement, ast.If) and ast.unparse(statement.test) in MAIN_GUARDS and not statement.orelse
+        if is_guard or isinstance(statement, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        if any(isinstance(node, ast.Call) for node in ast.walk(statement)):
+            raise ConfigError(
+                f"Importing its script would run line {statement.lineno} in every worker. Move that line under "
+                '`if __name__ == "__main__":`, or the class to another file.'
+            )

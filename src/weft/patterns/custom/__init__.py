@@ -1,0 +1,1 @@
+"""The base class of patterns that users write in their own files."""
