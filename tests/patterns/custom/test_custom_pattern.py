@@ -103,7 +103,13 @@ def test_the_example_recovers_from_a_kill_bit_for_bit(tmp_path):
 
 @pytest.mark.multiprocess
 def test_buffers_and_a_checkpoint_between_exchanges_are_restored(tmp_path):
-    job = {"task": str(EXAMPLE.with_name("unusual.py:Denoise")), "pattern": ELASTIC, "workers": 2, "steps": 14, "batch": 24}
+    job = {
+        "task": str(EXAMPLE.with_name("unusual.py:Denoise")),
+        "pattern": ELASTIC,
+        "workers": 2,
+        "steps": 14,
+        "batch": 24,
+    }
     weft.run(run_dir=tmp_path / "undisturbed", **job)
     weft.run(run_dir=tmp_path / "killed", save_every=5, restarts=1, faults=[kill(rank=0, step=8)], **job)
     assert_same(final_parameters(tmp_path / "killed"), final_parameters(tmp_path / "undisturbed"))

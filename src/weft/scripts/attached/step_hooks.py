@@ -15,8 +15,8 @@ from weft.machine.allocator import reuse_memory_between_steps
 from weft.scripts.attached.batch_accounting import BatchAccounting
 from weft.scripts.attached.hooks import BackwardWatch
 from weft.scripts.attached.loop_checks import LossChecks, OtherOptimizers
+from weft.scripts.attached.loop_timer import LoopTimer
 from weft.scripts.attached.optimizers import GradientStatus, PreparedOptimizers, unwrap
-from weft.scripts.attached.step_timer import StepTimer
 from weft.scripts.attached.strategy import Strategy
 from weft.scripts.attached.training_setup import Setup
 
@@ -29,7 +29,7 @@ class StepHooks:
     strategy: Strategy
     optimizers: PreparedOptimizers
     gradients: GradientStatus
-    timer: StepTimer
+    timer: LoopTimer
     batches: BatchAccounting
     loss_checks: LossChecks
     other_optimizers: OtherOptimizers

@@ -17,8 +17,8 @@ from weft.engine.training.memory_layout import in_layout_of
 from weft.errors import Mismatch
 from weft.scripts.attached.lockstep import Call, Position
 from weft.scripts.attached.loop_checks import BufferCheck
+from weft.scripts.attached.loop_timer import LoopTimer
 from weft.scripts.attached.optimizers import GradientStatus, PreparedOptimizers
-from weft.scripts.attached.step_timer import StepTimer
 from weft.scripts.attached.training_setup import Setup
 from weft.scripts.checksums import are_close, checksum_of_samples
 
@@ -76,7 +76,7 @@ class Strategy:
     setup: Setup
     optimizers: PreparedOptimizers
     gradients: GradientStatus
-    timer: StepTimer
+    timer: LoopTimer
 
     def __post_init__(self) -> None:
         self.lockstep = self.setup.lockstep

@@ -21,12 +21,12 @@ from weft.scripts.attached.batch_accounting import BatchAccounting, is_evaluatin
 from weft.scripts.attached.local_batches import LocalBatch, mark, moved
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.loop_checks import LossChecks, OtherOptimizers
+from weft.scripts.attached.loop_timer import LoopTimer
 from weft.scripts.attached.loss_weighting import LossWeighting
 from weft.scripts.attached.optimizers import GradientStatus, PreparedOptimizers
 from weft.scripts.attached.random_numbers import WorkerRng
 from weft.scripts.attached.script_state import UnsavedState
 from weft.scripts.attached.step_hooks import StepHooks
-from weft.scripts.attached.step_timer import StepTimer
 from weft.scripts.attached.strategy import Strategy, is_power_of_two
 from weft.scripts.attached.training_setup import Setup
 
@@ -48,7 +48,7 @@ class Training:
         self.gradients = GradientStatus(self.optimizers)
         self.rng = WorkerRng(self.link.rank, setup.device)
         self.unsaved = UnsavedState(setup.model)
-        self._timer = StepTimer(self.link, setup.recorder)
+        self._timer = LoopTimer(self.link, setup.recorder)
         self._other_optimizers = OtherOptimizers(setup.lockstep)
         self._loss_checks = LossChecks(
             world=self.link.world,

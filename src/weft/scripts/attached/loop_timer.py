@@ -13,7 +13,7 @@ from weft.engine.training.traffic_meter import Meter
 from weft.scripts.recorder import Recorder
 
 
-class StepTimer:
+class LoopTimer:
     """Collects the time, traffic, examples and learning rates of the current step."""
 
     def __init__(self, link: Link, recorder: Recorder) -> None:
